@@ -3,8 +3,6 @@
 Every test of the repository is also watched for secrets in what it prints (security/tests/leak_watch.py).
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

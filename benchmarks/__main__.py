@@ -1,7 +1,5 @@
 """Run benchmarks: `python -m benchmarks [SUITE] [--quick] [--peers] [--json]`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

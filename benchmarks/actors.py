@@ -3,8 +3,6 @@
 Memory is measured in a process of its own.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from time import process_time

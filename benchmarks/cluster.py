@@ -1,7 +1,5 @@
 """Three NATS servers as a cluster on this machine, in place of the one server of a local mesh."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Generator

@@ -4,8 +4,6 @@ The producer and the reader are nodes of this process, and the voter has its own
 The records are random, so nothing is compressed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -2,8 +2,6 @@
 lines on stdin tell it what to do.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

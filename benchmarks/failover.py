@@ -4,8 +4,6 @@ and until a write of a client has succeeded.
 Three voters run in processes of their own. The killed one is started again before the next round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

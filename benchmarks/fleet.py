@@ -5,8 +5,6 @@ The edges share one more process. Each is a whole mesh that joins with the same 
 routes. Then only its end of the link goes on. All options are the defaults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

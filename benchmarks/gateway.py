@@ -7,8 +7,6 @@ It needs mosquitto and PostgreSQL, and uses the servers of the connectors' tests
 messages. The time counts from the first message until the database has the last row, so starting is left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

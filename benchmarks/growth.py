@@ -4,8 +4,6 @@ the way to another thread.
 What changes the process for good (memory, imports) is measured in a process of its own.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

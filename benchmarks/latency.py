@@ -2,8 +2,6 @@
 and a broker restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -6,8 +6,6 @@ that take turns. A template adds the difference between publishing to it, and pu
 making the call. Both read the same frames.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

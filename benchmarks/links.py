@@ -4,8 +4,6 @@ The second process answers each request with its value, and notes how long each 
 Both read the same monotonic clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

@@ -1,7 +1,5 @@
 """One process: what a publish costs."""
 
-from __future__ import annotations
-
 from array import array
 from functools import partial
 from time import perf_counter

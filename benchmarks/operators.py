@@ -1,7 +1,5 @@
 """One process: what operators cost, one value at a time and in batches. Every result is read."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """One process: how the cost of a window grows with its origins, and the state of windows that wait."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from time import process_time_ns

@@ -5,8 +5,6 @@ its documents say it is used; where one has no per-event entry, a replay of a pr
 beside the batched case.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections import deque
 from collections.abc import Callable, Iterable

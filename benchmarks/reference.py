@@ -4,8 +4,6 @@ The reference is a list of three lambdas applied to n floats.
 Machines differ and share their cores, so absolute measurements drift by a factor of two where ratios hold.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Keeps a benchmark from measuring an engine that is slower than the one that users get."""
 
-from __future__ import annotations
-
 import os
 
 import meshfold_native

@@ -4,8 +4,6 @@ No network and no disk. Sender and reader are two parties in this process,
 so the whole path counts both sides' work.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """A slow line between TUN devices. Real TCP runs over it, also where the kernel has no netem."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -4,8 +4,6 @@ Five edges run at once, each behind a line of its own, in a new network namespac
 are the defaults, apart from one priority. It takes about ten minutes, and mostly waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -6,8 +6,6 @@ cluster, the server that leads the stream is killed as well, and the time counts
 stream accepts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

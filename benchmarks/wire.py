@@ -4,8 +4,6 @@ The edge is a child process (`benchmarks/edge.py`) that publishes when told; the
 Losses are not hidden: they fail the run.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run every example, and compare its output with output.txt, where `…` matches any text."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The fleet example corrects its total, agrees with DuckDB, and has a page that works."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

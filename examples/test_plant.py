@@ -1,7 +1,5 @@
 """The whole plant runs, and loses no alarm when the node that computes it is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Copies an example that uses fixed ports, so that a test can run it beside other programs."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -6,8 +6,6 @@ Each edge is a process with a mesh of its own, in a network namespace behind a s
 The relay and the centre are in this namespace.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Reads the health checks and metrics of a process."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

@@ -3,8 +3,6 @@
 It needs root, and the root file system that tools/host_image.sh creates.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shlex

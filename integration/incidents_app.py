@@ -1,7 +1,5 @@
 """Causes the three incidents of docs/guide/jaeger.md, prints the ids of their events as JSON, and ends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -5,8 +5,6 @@ has cached. If there is none, the test is skipped, and fails if `CI` is set. The
 that builds Jaeger.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -145,7 +143,7 @@ class JaegerServer:
             # The trace does not exist yet.
             error.close()
             return None
-        except (urllib.error.URLError, ConnectionError):
+        except urllib.error.URLError, ConnectionError:
             return None
 
     def services(self) -> set[str]:

@@ -4,8 +4,6 @@ The app `produce` publishes increasing numbers. The app `count` gives each its o
 failover. The producer appends what was acknowledged, and the results, to the file that `LEDGER` names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

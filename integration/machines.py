@@ -2,8 +2,6 @@
 and optionally its own network namespace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -180,7 +178,7 @@ class Server:
         assert self.process.poll() is None, "nats-server ended"
         try:
             return bool(json.loads(self._ports.read_text())["nats"])
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             return False
 
     def clients(self) -> set[str]:

@@ -6,8 +6,6 @@ Python gets a library by LD_PRELOAD. The server is a static Go program that call
 so `clock_gettime` is replaced in its own copy of that page, before its first instruction.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

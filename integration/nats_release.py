@@ -2,8 +2,6 @@
 from which `tools/download_nats.sh` downloads.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

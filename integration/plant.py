@@ -1,7 +1,5 @@
 """`Plant`: hosts at one switch, which run the commands of docs/operate."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -7,8 +7,6 @@ this process, which delays them and loses 1 %. One site is cut off and returns w
 is killed, and a client of it repeats and changes messages.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

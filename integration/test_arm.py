@@ -1,7 +1,5 @@
 """Runs the aarch64 wheel under qemu, in one mesh with nodes of this machine."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

@@ -3,8 +3,6 @@
 Nothing is changed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Spans from the reports of a real cluster of two NATS servers, and from reports that lie."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -2,8 +2,6 @@
 and prints one JSON document with the documented fields for `--json`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

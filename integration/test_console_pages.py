@@ -1,7 +1,5 @@
 """The web console in a real browser, on a real mesh."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The pages of the web console for sites that run a gateway file, in a real browser and on a real mesh."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What a new user runs first: `meshfold new app`, and the example notebook."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

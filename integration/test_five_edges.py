@@ -5,8 +5,6 @@ MESHFOLD_TEST_EDGES_S sets for how many seconds they publish.
 It needs unshare, iproute2 and /dev/net/tun.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Follows docs/operate on hosts with systemd, through reboots, power cuts and restores."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Health checks of a real process, while its NATS server is killed and restarted."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Signals and second starts: processes stop cleanly and leave no partial state or other processes behind."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Traces that cover two nodes in different processes, as a real Jaeger shows them."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

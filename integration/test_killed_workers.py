@@ -1,7 +1,5 @@
 """A short run of `tools/kill_workers.py`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

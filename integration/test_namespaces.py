@@ -5,8 +5,6 @@ the server's network can read nothing. The tests need root and iproute2. Without
 fail if `CI` is set.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

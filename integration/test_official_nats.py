@@ -2,8 +2,6 @@
 and the handbook verifies its download.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 and not reachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -6,8 +6,6 @@ site. The results must equal those of a model: none is missing, repeated or out 
 The mesh starts with this checkout, and goes to `compatibility/next_release.py` with `next_engine.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

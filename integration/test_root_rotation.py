@@ -1,7 +1,5 @@
 """The rotation of the root key with real processes, and a real NATS server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

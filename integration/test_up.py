@@ -2,8 +2,6 @@
 and survives kills and interrupts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

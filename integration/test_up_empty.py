@@ -1,7 +1,5 @@
 """`meshfold up --empty`: a mesh for one's own programs, without the demonstration."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a user can do while `meshfold up` runs. The tests share one mesh, because its start is expensive."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Three voters on three machines, controlled only with commands: they are created, killed and restarted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

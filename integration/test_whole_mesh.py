@@ -1,7 +1,5 @@
 """One encrypted mesh on real NATS servers, with each part of the product that a first run depends on."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Nobody gives a command that changes anything.
 """
 
-from __future__ import annotations
-
 import json
 import platform
 import re

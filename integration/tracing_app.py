@@ -6,8 +6,6 @@ The edge shares a value, and reads the mean that the hub derives from it.
 So one trace covers the way there and back.
 """
 
-from __future__ import annotations
-
 import sys
 
 from meshfold.core import Schema, route

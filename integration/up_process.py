@@ -1,7 +1,5 @@
 """Runs `meshfold up` as a user does: in its own process, with real child processes and files."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The apps of the upgrade rehearsal. As a script, it sends the messages that the gateway reads."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

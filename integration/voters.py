@@ -1,7 +1,5 @@
 """`Voters`: a new mesh whose voters are processes on simulated machines."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -9,8 +9,6 @@ Three environment variables control it:
 - `ENGINE_OUTPUT_FD` is an inherited file descriptor for the output of the build, which installers hide.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 python -m tools.call_table
 """
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from pathlib import Path

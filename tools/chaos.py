@@ -11,8 +11,6 @@ It prints a JSON document. The exit code is 1 if a check failed; the folder with
 The seed repeats the choices, but not the timing. `chaos_workloads.py` has the load and its checks.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

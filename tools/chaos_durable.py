@@ -4,8 +4,6 @@
 The driver reads both routes during the run, and a new node reads them from the beginning afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -2,8 +2,6 @@
 which can be cut.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import multiprocessing

@@ -1,7 +1,5 @@
 """The NATS servers of `chaos.py`, and the TCP proxies with which it cuts their connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ To add a workload, subclass `Workload` and add it to `WORKLOADS`.
 Apps run in processes of their own, in the folder of the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

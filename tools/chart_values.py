@@ -8,8 +8,6 @@ The table comes from the `# --` comments in helm/meshfold/values.yaml.
 The schema of `config` comes from the types of the node's settings, without those that the chart sets itself.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -7,8 +7,6 @@ python -m tools.check_up [--short] FILE
 --short is for runs of a few seconds: it does not require many routes and frames.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Prints the test files that used most CPU time, the tests of `make test` (test.xm
 skipped test with its reason, and then `N passed, N failed`. conftest.py records the CPU time of each test.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import Counter

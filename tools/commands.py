@@ -4,8 +4,6 @@ python -m tools.commands          write the page
 python -m tools.commands --check  exit with 1 if the page is outdated
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

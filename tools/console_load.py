@@ -3,8 +3,6 @@
 Prints one JSON document.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

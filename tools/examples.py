@@ -7,8 +7,6 @@ The description comes from the docstring of each example, or from the first comm
 The text after "Needs:" says what the example needs.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from pathlib import Path

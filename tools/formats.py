@@ -4,8 +4,6 @@ The shapes of each level are in `integration/compatibility/levels`. A level can 
 release has it. `docs/contributing/formats.md` describes what to do after that.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

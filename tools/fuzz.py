@@ -5,8 +5,6 @@ further, so the fuzzer also reaches later checks. If an input causes an unexpect
 file together with the traceback and the seed, and the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

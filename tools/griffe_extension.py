@@ -1,7 +1,5 @@
 """Adapt mkdocstrings to this repository's public names and docstrings. `mkdocs.yml` loads this extension."""
 
-from __future__ import annotations
-
 import gc
 import re
 from typing import Any

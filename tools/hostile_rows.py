@@ -10,8 +10,6 @@ A marker names the rows that a test covers: `@pytest.mark.covers("HG18", "HG19")
 that may be skipped, or that are expected to fail, do not count.
 """
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ three voters, each in its own process, that gets no requests. The tool reads the
 minute. A higher term means that there was an election. The exit code is 1 if there was one.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -7,8 +7,6 @@ partitioned join, and compares them with one graph in this process.
 job has one result. The exit code is 1 if anything is missing or repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

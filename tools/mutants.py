@@ -5,8 +5,6 @@ because the type checkers reject their mutants, and nearly any test would catch 
 the arguments of exceptions and the checks of invariants stay as they are.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

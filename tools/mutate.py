@@ -5,8 +5,6 @@ and runs the related tests until one fails. No source file changes, so a program
 have the fault. The runner of mutmut is not used, because it skips properties and other decorated code.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

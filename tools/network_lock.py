@@ -4,8 +4,6 @@ A container adds network interfaces to the machine.
 Chromium then aborts all its requests, also those to loopback.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

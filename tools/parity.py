@@ -9,8 +9,6 @@ A marker names the rows that a test covers: `@pytest.mark.covers("M36", "M37")`.
 only if it has such a test that always has to pass. The letter of a row says which system it comes from.
 """
 
-from __future__ import annotations
-
 import ast
 import runpy
 import sys

@@ -6,8 +6,6 @@ catches. The list also has the *returned* types, which programs only get from a 
 them without listing them in `__all__`, so that they can be used in annotations.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """The public classes and functions, their members, and the examples that use them."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -4,8 +4,6 @@ python -m tools.registry          write the three files
 python -m tools.registry --check  exit with 1 if one of them is outdated
 """
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path
@@ -23,7 +21,7 @@ def _tuple(values: list[str]) -> str:
 def python(lists: dict[str, Any]) -> str:
     """Return the Python module. Lists whose values code uses by name are enums; the others are tuples."""
     out = [f'"""Every closed list of Meshfold.\n\n{NOTE}\n"""\n']
-    out.append("from __future__ import annotations\n\nfrom enum import IntEnum, IntFlag, StrEnum")
+    out.append("from enum import IntEnum, IntFlag, StrEnum")
     out.append("from typing import Final, Literal\n")
     names = ["Action", "ExitCode", "FrameKind", "Taint", "Overflow", "DeliveryGuarantee"]
     constants = [

@@ -6,8 +6,6 @@ One depot uploads trips too late, two trips have an unknown zone, and another de
 waits for that depot, and during a rewind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

@@ -6,8 +6,6 @@ The nodes and the console's poller are the real ones.
 They run in the simulation, so that hundreds need no fast machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

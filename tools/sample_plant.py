@@ -2,8 +2,6 @@
 real nodes with simulated sensors, all in this process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

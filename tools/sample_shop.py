@@ -1,7 +1,5 @@
 """A shop in trouble, which joins the sample plant for a while."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ python -m tools.sample_sites COUNT
 at least 19, in the simulation. It prints what the console sends about the mesh and about `site-1`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

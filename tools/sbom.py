@@ -4,8 +4,6 @@ It lists the packages of the Python that runs it, that nats-server, and the crat
 those that only build or test the engine. The image runs it, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

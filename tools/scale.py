@@ -7,8 +7,6 @@
 One of the nodes is the voter. The result is one line of JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

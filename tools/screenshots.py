@@ -3,8 +3,6 @@
 python -m tools.screenshots [FOLDER]      the default is docs/images
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -8,8 +8,6 @@
   `--new-seeds A..B`, all of those. They have the marker `soak`, and each that fails is added to the file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable
 from pathlib import Path
 from typing import Any, Final

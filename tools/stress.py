@@ -5,8 +5,6 @@ removed and added again. The exit code is 0 if all events arrived in order, ever
 counted, nothing got stuck, and memory did not grow. The tests of the tools run this with few events.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ python -m tools.template_page --library        write docs/reference/library.md i
 python -m tools.template_page --check-library  exit with 1 if that page is outdated
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from importlib import metadata

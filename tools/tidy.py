@@ -4,8 +4,6 @@ Prints one line for each problem, and exits with 1 if there is one.
 import-linter checks the layers (pyproject.toml), and ruff and rustfmt check the style.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -8,8 +8,6 @@ a branch between two lines. Only the bodies of functions count, because the rest
 test imports it first. Code that runs in other processes is not measured.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re

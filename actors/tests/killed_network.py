@@ -4,8 +4,6 @@ It appends each tick and each result to the file `log`. Each run is a fork, whic
 has the seed 0, and is not killed.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

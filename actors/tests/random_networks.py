@@ -5,8 +5,6 @@ Where actors run at the same time, the order across inputs is not fixed. So an a
 compared. Other actors have one result for each input of the network, so that no `zip` waits forever.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Exports in the form of reflow, for tests and for the fuzzer."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

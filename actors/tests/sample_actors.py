@@ -1,7 +1,5 @@
 """Actors and helpers for the tests of networks. Worker processes import this module."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -13,8 +13,6 @@ ports other types. A frame is written as `(kind, index, body)`, with the first l
 `x` for an error.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 MAX = 2**63 - 1

@@ -1,7 +1,5 @@
 """Runs one template in a network, and records what it emits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold.actors import Effects, Network, template

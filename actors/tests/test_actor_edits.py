@@ -1,7 +1,5 @@
 """Editing networks, before and while they run, and networks inside networks."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What a gap in a durable input does to the results of actors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

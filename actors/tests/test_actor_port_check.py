@@ -1,7 +1,5 @@
 """Undeclared ports are found when the class of an actor is defined."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 

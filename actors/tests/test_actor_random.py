@@ -1,7 +1,5 @@
 """Random networks give the results of a reference, whether or not their ports are observed."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

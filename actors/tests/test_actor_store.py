@@ -1,7 +1,5 @@
 """Networks with a store: what is on disk after a stop, a crash and a failed write."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Ticks that are used in unusual ways, and ticks that are settled together."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Ports that nobody reads make no events, and ticks share objects. Nobody can tell."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Actors in threads, loops and processes: credit, deadlines, policies and the life cycle."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

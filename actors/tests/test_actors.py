@@ -1,7 +1,5 @@
 """Actors and networks: what a tick gets, what it sends, and what a failure leaves unchanged."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Byte streams between actors: complete, bounded, and never silently cut off."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Iterator

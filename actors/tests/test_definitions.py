@@ -1,7 +1,5 @@
 """A consumer keeps the state of an actor whose definition is the same as in the release that has saved it."""
 
-from __future__ import annotations
-
 from meshfold.actors import Network, template
 from meshfold.core import Graph
 from meshfold_core.operators.operator import installed_actors

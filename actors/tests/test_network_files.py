@@ -1,7 +1,5 @@
 """Network files, warnings and diagrams."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -2,8 +2,6 @@
 keys, times, and a state in a store.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from actors.tests.template_rig import Rig

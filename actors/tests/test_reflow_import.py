@@ -1,7 +1,5 @@
 """Importing graphs of reflow. `reflow_kiln.json` was exported by reflow 0.2.9."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A replay gives the same results in every execution mode of its actors."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Applications and actors report their problems, and an actor that a failure stops is one."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The memory that carries large ticks to a worker process."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Events that part in a network and meet again: lists of items, and pairs from two branches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`Effects`, and the templates for files and HTTP, with real files and sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import encodings
 import errno

@@ -1,7 +1,5 @@
 """URLs from events, requests that run at once, TLS for `http_listen`, and the secrets of `Effects`."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import socket

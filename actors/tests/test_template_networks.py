@@ -1,7 +1,5 @@
 """Native templates in networks: types, credit, lineage, failures, edits, stores and calendars."""
 
-from __future__ import annotations
-
 import gc
 import math
 import sys

@@ -3,8 +3,6 @@
 Each case also runs with a restart before every step.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import math

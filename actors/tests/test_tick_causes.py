@@ -1,7 +1,5 @@
 """A result can depend on more than the events of its tick, and a tick can fetch a lazy payload."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

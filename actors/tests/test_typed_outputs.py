@@ -1,7 +1,5 @@
 """A value that enters a typed port is validated, whoever has made it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NotRequired, TypedDict
 

@@ -1,7 +1,5 @@
 """A template rejects each parameter that would have no effect."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

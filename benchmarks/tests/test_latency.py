@@ -1,7 +1,5 @@
 """The benchmark of requests and single events runs, at a size that measures nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`python -m benchmarks --peers`: who is compared with what, missing peers, and limits."""
 
-from __future__ import annotations
-
 import importlib
 import math
 from typing import Any

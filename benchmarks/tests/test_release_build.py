@@ -1,7 +1,5 @@
 """A benchmark measures only the release build."""
 
-from __future__ import annotations
-
 import pytest
 
 import meshfold_native

@@ -1,7 +1,5 @@
 """The workloads run, at a size that measures nothing."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from xml.etree import ElementTree

@@ -1,7 +1,5 @@
 """Run workloads: `python -m benchmarks.workloads [NAME ...] [--runs 5] [--quick] [--json] [--chart FILE]`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 Each role has a process of its own, so that its CPU time and its writes can be read from outside.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """`Node.call` with a record in each direction, beside `request` of nats-py."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 The peers are pyzmq over TCP, which has no broker, and a plain copy of the frame.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -5,8 +5,6 @@ The pipeline has a window of ten values for each key. It was stopped while they 
 measured apart. The peer is an ordered consumer of nats-py.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 from typing import Final

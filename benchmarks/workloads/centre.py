@@ -1,7 +1,5 @@
 """What a fleet costs its centre: the leading voter for each device, and the broker for each delivery."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import time

@@ -1,7 +1,5 @@
 """Draws the ratio of each comparison as a bar, in SVG."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

@@ -4,8 +4,6 @@ The floor only encrypts, signs, syncs in a thread, and publishes with nats-py. K
 with idempotence, against the mock broker of that library. Neither they nor the node await an event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

@@ -8,8 +8,6 @@ have valid labels and random contents, which neither the broker nor the voter re
 time by which entries expire, so that the store is equally full on a machine of any speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

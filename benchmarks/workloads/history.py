@@ -5,8 +5,6 @@ event by id fetches at most 8 MiB, and all events of one key are read within 200
 needs 1.5 GB of disk space.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The CPU time is that of the servers, the broker and the voter, without the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """The record of eight fields that several workloads send."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

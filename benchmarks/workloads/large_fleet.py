@@ -3,8 +3,6 @@
 The simulation runs all processes in one, so the time of its full garbage collections is not included.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Final

@@ -5,8 +5,6 @@ The peer is the design of Kafka Streams and Quix Streams on plain JetStream:
 every 20 ms it writes the changed keys to the broker and to its disk, and then the outputs. It has no standby.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

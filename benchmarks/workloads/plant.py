@@ -5,8 +5,6 @@ A scan every 5 ms publishes 30 floats, each by a call of its own.
 One reader takes each value. The peers are nats-py, live and on JetStream.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 from typing import Final, Literal, TypeAlias

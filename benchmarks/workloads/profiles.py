@@ -1,7 +1,5 @@
 """Profiles of a measurement: in which library each process has spent its time. It needs Linux's `perf`."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

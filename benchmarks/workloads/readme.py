@@ -4,8 +4,6 @@ The peer does the same with nats-py and JetStream, without encryption, outbox or
 writes nothing itself, disk writes are compared with a script that syncs each event and each batch of results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -7,8 +7,6 @@ Before, each log grows to its full size, which otherwise takes the first hour of
 more blocks for each write.
 """
 
-from __future__ import annotations
-
 from statistics import median
 from typing import Final
 

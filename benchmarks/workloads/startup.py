@@ -1,7 +1,5 @@
 """The CPU time of a process that only imports a node, or prints the help, beside `import nats`."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

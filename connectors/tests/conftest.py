@@ -1,7 +1,5 @@
 """The fixtures of the connectors' tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A gateway file of the rules reaches only the folders that the operator allows, whatever appears in them."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

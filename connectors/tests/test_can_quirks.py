@@ -1,7 +1,5 @@
 """CAN against a simulated J1939 vehicle, whose DBC file has a switch for each quirk of real files."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path

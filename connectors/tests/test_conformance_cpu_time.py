@@ -1,7 +1,5 @@
 """The verdict of the conformance suite on CPU time does not depend on the speed or the load of a machine."""
 
-from __future__ import annotations
-
 import contextlib
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The machine decides how a connector connects, and a gateway file of the rules only names a connection."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

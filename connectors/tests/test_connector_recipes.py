@@ -1,7 +1,5 @@
 """Runs the gateway files of docs/recipes/connectors.md."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A gateway of 0.4 continues with its saved revision, whose connections are converted from its allow list."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How the messages of MQTT, Kafka, NATS and serial lines become readings."""
 
-from __future__ import annotations
-
 import json
 import struct
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Runs the gateway files of docs/recipes/devices.md with the samples of that page."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

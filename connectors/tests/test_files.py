@@ -1,7 +1,5 @@
 """The file source reads each row once, whatever happens to its files between two polls."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import random

@@ -1,7 +1,5 @@
 """One trace leads from a reading at one site, through two windows, to a sink at another site."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

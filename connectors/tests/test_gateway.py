@@ -1,7 +1,5 @@
 """Gateway files: their validation, and changes while they run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path

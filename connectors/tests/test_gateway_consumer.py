@@ -2,8 +2,6 @@
 and takes checkpoints only when it has to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

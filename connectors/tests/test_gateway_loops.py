@@ -1,7 +1,5 @@
 """A gateway file is rejected if what a sink writes can return to it through a source."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

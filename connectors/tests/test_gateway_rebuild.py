@@ -1,7 +1,5 @@
 """After a change of a gateway file, each row is right for one version, or is tainted."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

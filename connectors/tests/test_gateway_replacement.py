@@ -1,7 +1,5 @@
 """A gateway that was replaced, or restored from a disk image, publishes nothing twice without a gap."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

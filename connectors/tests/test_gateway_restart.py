@@ -2,8 +2,6 @@
 and starts with the last file that it has accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from importlib import metadata
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gateway files that the rules assign: `plan`, `apply`, rollback, and what a node refuses to run."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

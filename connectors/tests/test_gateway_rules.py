@@ -1,7 +1,5 @@
 """A gateway runs under the rules that `network check` prints, and under those of its guide."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The plan of a gateway file has an error for what its declared types rule out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The HTTP source and sink, against a server that fails in each way."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

@@ -1,7 +1,5 @@
 """The pages, the cursor and the request templates of the HTTP source."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """The line protocol against InfluxDB."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -3,8 +3,6 @@
 No test has a device of the kernel, so opening and grabbing one are not covered.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

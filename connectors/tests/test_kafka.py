@@ -1,7 +1,5 @@
 """Kafka in and out against Apache Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

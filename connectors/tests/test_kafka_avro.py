@@ -1,7 +1,5 @@
 """The Kafka source with a schema registry. The broker is the one that librdkafka has built in."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

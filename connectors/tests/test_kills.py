@@ -1,7 +1,5 @@
 """MQTT to a window to PostgreSQL, and rotated files to HTTP, while the gateway and each server are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

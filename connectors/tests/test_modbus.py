@@ -1,7 +1,5 @@
 """Modbus against a device on libmodbus."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Modbus against a simulated device with the limits and habits of real ones."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import AsyncGenerator

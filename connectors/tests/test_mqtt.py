@@ -1,7 +1,5 @@
 """MQTT against mosquitto."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The status topic of an MQTT sink, against mosquitto."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import AsyncGenerator

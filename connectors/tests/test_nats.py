@@ -1,7 +1,5 @@
 """Plain NATS in and out against nats-server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

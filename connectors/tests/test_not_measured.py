@@ -1,7 +1,5 @@
 """Random outages of tags and of their gateway, against a model that looks at each second by itself."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """OPC UA against node-opcua."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

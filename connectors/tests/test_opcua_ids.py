@@ -1,7 +1,5 @@
 """The ids of OPC UA nodes, against the server of asyncua."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """OPC UA against a simulated PLC with the types and the address spaces of real ones."""
 
-from __future__ import annotations
-
 import struct
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Parquet files, as DuckDB reads them."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable

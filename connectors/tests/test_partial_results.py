@@ -1,7 +1,5 @@
 """What a sink sends shows whether a result is incomplete."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

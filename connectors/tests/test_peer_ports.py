@@ -1,7 +1,5 @@
 """A peer that is killed must find its port free when it starts again."""
 
-from __future__ import annotations
-
 from meshfold_connectors.conformance.peers import ServerProcess
 
 #: Linux gives ports from here on to sockets that ask for none, and macOS from a higher one.

@@ -1,7 +1,5 @@
 """A position selects the same events in every method, command, HTTP operation and gateway file."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import csv
@@ -54,7 +52,7 @@ routes.days = {{ address = "meter/line/days", schema = "int" }}
 routes.copies = {{ address = "gateway/line/{name}", schema = "int" }}
 """
 
-Values = AsyncGenerator[int, None]
+Values = AsyncGenerator[int]
 
 
 class QueueSink:

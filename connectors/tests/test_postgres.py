@@ -1,7 +1,5 @@
 """The sink for PostgreSQL against a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shutil

@@ -1,7 +1,5 @@
 """What a sink or the HTTP API sends shows the window of a result, and none for another event."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from pathlib import Path

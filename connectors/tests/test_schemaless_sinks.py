@@ -1,7 +1,5 @@
 """A sink whose route has no schema in its gateway file takes it from the rules, or from its one writer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

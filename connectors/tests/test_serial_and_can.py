@@ -2,8 +2,6 @@
 serial adapter.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import pty

@@ -1,7 +1,5 @@
 """What connectors refuse before they connect."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

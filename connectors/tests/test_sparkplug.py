@@ -1,7 +1,5 @@
 """Sparkplug B on the MQTT source: by its rules, and against the edge node of Eclipse Tahu."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import struct

@@ -1,7 +1,5 @@
 """A template converts its result to the schema of its output as a source converts a reading."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -4,8 +4,6 @@ Templates and parameters come from the catalog, and values are found by trying s
 If none is valid for a new parameter, the test fails and names it.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

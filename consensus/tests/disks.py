@@ -1,7 +1,5 @@
 """A simulated disk in memory, with the faults of real disks: see `SimDisk`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """A voter never votes twice in a term, even if its disk is damaged or a write was interrupted."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Election timeouts adapt to the delays of the machine, within their limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold_consensus.adaptive_timeout import WINDOW_NS, AdaptiveTimeout

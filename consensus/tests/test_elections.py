@@ -1,7 +1,5 @@
 """Leases in a real control log: retried campaigns, step-downs, and the limits of elections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

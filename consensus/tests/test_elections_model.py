@@ -1,7 +1,5 @@
 """Elections agree with a model through failed writes, concurrent requests, new terms and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ Messages are delayed, lost or duplicated at random, voters restart, and leaders 
 The tests check what sinks and users observe, not the internal state of the nodes.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

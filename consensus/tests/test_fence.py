@@ -1,7 +1,5 @@
 """Fences refuse lower tokens, also after a restart and in other processes. A damaged fence is an error."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

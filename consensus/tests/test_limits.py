@@ -1,7 +1,5 @@
 """A writer cannot use up the space of the control log that other writers, or the mesh itself, need."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

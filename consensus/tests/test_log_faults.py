@@ -2,8 +2,6 @@
 no acknowledged entry is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -85,7 +83,7 @@ async def test_power_cut_at_any_operation_keeps_what_was_acknowledged(
                 assert index > highest, f"seed {seed}: index {index} twice"
                 highest = index
                 maybe = {}
-        except (PowerCut, NoQuorum):
+        except PowerCut, NoQuorum:
             assert left <= 0, f"seed {seed}: refused without a cut"
         if log is not None:
             disk.on_step = lambda kind, name: None

@@ -2,8 +2,6 @@
 processes are killed while they write, and run out of disk space.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -2,8 +2,6 @@
 duplicates and partitions messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The control log of a single voter on a real disk: torn writes, damage, full disks, and a second process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A certificate for servers in tests."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path

@@ -4,8 +4,6 @@ Each target receives bytes. It may reject them with a typed error. A value that 
 when it is encoded and decoded again. Any other exception is a bug. `tools/fuzz.py` runs the targets.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable
@@ -112,7 +110,7 @@ def descriptors() -> Parts:
     def run(data: bytes) -> str:
         try:
             document = json.loads(data)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return "no JSON"
         try:
             schema = Schema.from_descriptor(document)

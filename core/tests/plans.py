@@ -3,8 +3,6 @@
 Tests use them to compare two ways of publishing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

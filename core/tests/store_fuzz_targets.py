@@ -4,8 +4,6 @@ A damaged file is rejected with a typed error, or has lost its unfinished last w
 Everything that is read must have been written.
 """
 
-from __future__ import annotations
-
 import shutil
 import struct
 import tempfile

@@ -1,7 +1,5 @@
 """Access control inside one process: principals, grants, views and the audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

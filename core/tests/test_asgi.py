@@ -1,7 +1,5 @@
 """How long the HTTP servers keep idle connections."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

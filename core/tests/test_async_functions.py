@@ -1,7 +1,5 @@
 """An async function is awaited or refused, and a coroutine that nobody would await is a failure."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

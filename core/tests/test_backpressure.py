@@ -2,8 +2,6 @@
 whatever the operators and however slow the readers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """A failure is charged to an input event, which makes it a dead letter, only if it is that event's own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

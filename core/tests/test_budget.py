@@ -1,7 +1,5 @@
 """Budgets and the fair semaphore."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

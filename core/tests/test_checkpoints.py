@@ -4,8 +4,6 @@ The new graph has another incarnation, and without a name another producer,
 so the state must not depend on either.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

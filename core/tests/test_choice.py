@@ -1,7 +1,5 @@
 """The operators start_with, take, take_until, switch and peek."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from queue import SimpleQueue
 

@@ -1,7 +1,5 @@
 """Events read as columns have the same values, numbers, times, keys and taints as events read one by one."""
 
-from __future__ import annotations
-
 import threading
 from array import array
 from typing import Any

@@ -3,8 +3,6 @@
 It is counted in calls and lines, not in seconds.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from types import FrameType

@@ -2,8 +2,6 @@
 and which producers may follow each other.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import datetime

@@ -2,8 +2,6 @@
 all others are rejected by name.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Cycles in which every queue makes its producers wait are found in linear time."""
 
-from __future__ import annotations
-
 import pytest
 
 from core.tests.problems import wiring_problems

@@ -2,8 +2,6 @@
 and cycles in which every queue waits for the next.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

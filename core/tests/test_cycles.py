@@ -2,8 +2,6 @@
 and every operator runs after the ones it reads from.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

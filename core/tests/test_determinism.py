@@ -1,7 +1,5 @@
 """Reproducible runs, planned joins, and graphs that many threads use at once."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

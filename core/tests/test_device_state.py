@@ -1,7 +1,5 @@
 """The record of a device's state, and devices that are async or fail, in a standalone graph."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """The device and the key of an event are two things, and state is kept for each pair."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any

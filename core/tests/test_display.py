@@ -1,7 +1,5 @@
 """What notebooks show."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold.core import Graph, Schema, mean, route

@@ -1,7 +1,5 @@
 """Flow elements: what capacitors, resistors and watchdogs hold, release, lose and report."""
 
-from __future__ import annotations
-
 import gc
 import threading
 import weakref

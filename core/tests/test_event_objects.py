@@ -1,7 +1,5 @@
 """Event objects that a program keeps never change, although the engine reuses unreferenced ones."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

@@ -3,8 +3,6 @@
 The bytes and the errors are those of the schema's own checks.
 """
 
-from __future__ import annotations
-
 import datetime
 import enum
 import math

@@ -1,7 +1,5 @@
 """The log of exceptions is bounded, and keeps neither values nor secrets."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

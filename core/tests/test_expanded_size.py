@@ -1,7 +1,5 @@
 """The schema of another process is rejected, or costs a limited amount of work. Work is counted in calls."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Generator

@@ -1,7 +1,5 @@
 """Every stage that keeps keys deletes them after `expire`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The functions and the text form of expressions give the results of Python, or a failure with a reason."""
 
-from __future__ import annotations
-
 import contextlib
 import decimal
 import math

@@ -3,8 +3,6 @@
 What they cannot compute is a counted failure.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import statistics
@@ -199,7 +197,7 @@ def as_python(made: Any) -> tuple[list[str], int]:
     """
     try:
         found = made()
-    except (ArithmeticError, TypeError):
+    except ArithmeticError, TypeError:
         return [], 1
     # An int beyond 64 bits and a complex number are failures of the event.
     fits = not isinstance(found, complex) and not (isinstance(found, int) and not -(2**63) <= found < 2**63)

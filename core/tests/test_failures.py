@@ -1,7 +1,5 @@
 """A graph counts and lists the failures of its observers and operators."""
 
-from __future__ import annotations
-
 import threading
 
 from core.tests.waiting import until

@@ -1,7 +1,5 @@
 """Flow policies and credit: which policy is in force, and how it holds producers up."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any

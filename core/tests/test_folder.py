@@ -1,7 +1,5 @@
 """The handle of a folder reaches nothing outside of it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Async iterators and observables feed a route. Taints mark what is sensitive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any

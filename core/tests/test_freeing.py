@@ -1,7 +1,5 @@
 """Graphs and their observers are freed when nothing refers to them, and at once when they are closed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """`keys_max` bounds the state of `scan` and `process` with a function, and of stages that select values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

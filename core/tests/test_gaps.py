@@ -1,7 +1,5 @@
 """What writers state about their origins: clocks, backlogs and gaps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any

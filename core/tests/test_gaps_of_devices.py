@@ -1,7 +1,5 @@
 """The gaps and waits that a device states affect no other device, and end with its retirement."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The public behaviour of a local graph."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

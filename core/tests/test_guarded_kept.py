@@ -3,8 +3,6 @@
 A write that may have been sent before is marked when it is sent again.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

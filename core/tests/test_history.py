@@ -1,7 +1,5 @@
 """A `History` becomes a table, is saved and loaded without a mesh, and is run through operators."""
 
-from __future__ import annotations
-
 import csv
 import json
 from dataclasses import dataclass

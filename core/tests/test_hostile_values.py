@@ -4,8 +4,6 @@ An accepted value can be encoded again. A rejected one raises a single typed err
 changes nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

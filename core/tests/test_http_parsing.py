@@ -1,7 +1,5 @@
 """The expressions that replace those of h11."""
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """The delays of `hysteresis` are measured in event time, however often a sensor reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any

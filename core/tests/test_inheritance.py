@@ -1,7 +1,5 @@
 """An event inherits taints, labels and a correlation id, whether or not the graph retains its parents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 from typing import Any

@@ -2,8 +2,6 @@
 they wait in order, are counted, and are rejected by name.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

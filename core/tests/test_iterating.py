@@ -1,7 +1,5 @@
 """Streams, pipelines and mailboxes behave like Python iterators, however a wait ends."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

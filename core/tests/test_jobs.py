@@ -1,7 +1,5 @@
 """Background tasks end even if a cancellation gets lost."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -2,8 +2,6 @@
 and match a reference implementation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Each stage keeps its state for each key, and users can keep their own, with timers and an expiry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every stateful stage uses the key of an event, wherever that key came from."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any

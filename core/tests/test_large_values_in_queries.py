@@ -1,7 +1,5 @@
 """A query does not decode a large value."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy

@@ -1,7 +1,5 @@
 """Operators that do not read a value pass its lazy payload on, without opening it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

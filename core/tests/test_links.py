@@ -1,7 +1,5 @@
 """Links: which delivery guarantees they can fulfil, and how events are refused or tainted otherwise."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.core import (

@@ -1,7 +1,5 @@
 """Mailboxes: who receives which entry, in which order, what a full mailbox does, and what it reports."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Mailboxes with a spill directory after a crash, and readers that reject events."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

@@ -3,8 +3,6 @@
 Hostile documents are rejected.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 in the topology and in diagrams.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from pathlib import Path

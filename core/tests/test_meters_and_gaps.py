@@ -3,8 +3,6 @@
 The differential test compares them with a batch computation.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Named aggregates fill the record type of their route, or `into` rejects the route."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypedDict
 

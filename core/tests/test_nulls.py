@@ -3,8 +3,6 @@
 `testing/tests/nulls` compares drawn filters, windows and joins with a database.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Aggregates match exact references: fractions, Python's ints and the module `statistics`."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

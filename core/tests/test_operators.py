@@ -1,7 +1,5 @@
 """Operators as nodes of the graph: their description, their counters, and how they are removed."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.core import Graph, Pipeline, Port, Schema, Stage, Taint, WiringError, route

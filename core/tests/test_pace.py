@@ -1,7 +1,5 @@
 """Operators that reduce the rate of a route, restore its order, or repair its taints."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lazy payloads that are read by range: files, the cache of chunks, and the store."""
 
-from __future__ import annotations
-
 import random
 import zipfile
 from pathlib import Path

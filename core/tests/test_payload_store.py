@@ -1,7 +1,5 @@
 """`publish_value` and the payload store, which is bounded in bytes and survives a restart."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

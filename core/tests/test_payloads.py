@@ -1,7 +1,5 @@
 """Lazy payloads, ephemeral routes and checkpoints: what is read and when, and what is no longer available."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

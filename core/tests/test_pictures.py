@@ -1,7 +1,5 @@
 """Notebooks and the console show tensors as pictures."""
 
-from __future__ import annotations
-
 import base64
 import re
 import struct

@@ -1,7 +1,5 @@
 """The methods of `Pipeline` keep the saved state of their predecessors, and a wrong name says what to use."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

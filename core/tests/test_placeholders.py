@@ -1,7 +1,5 @@
 """A route with placeholders has the events of all routes that match it, each with its name as the device."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Batches with only values and times are processed as columns, with the same results as single events."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ephemeral routes, middleware, retention, and the catalog of building blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

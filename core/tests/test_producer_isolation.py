@@ -1,7 +1,5 @@
 """One producer's clock, keys or rate do not change the results of the other producers of an operator."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from random import Random

@@ -2,8 +2,6 @@
 and one invalid value rejects all of them.
 """
 
-from __future__ import annotations
-
 import tracemalloc
 from array import array
 from typing import Any

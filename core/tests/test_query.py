@@ -2,8 +2,6 @@
 access control and deadlines.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from typing import Any

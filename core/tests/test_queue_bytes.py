@@ -1,7 +1,5 @@
 """Queues and retentions hold at most 128 MiB of payloads, whatever their capacity in events."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

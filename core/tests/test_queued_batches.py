@@ -1,7 +1,5 @@
 """A queue that holds batches as columns behaves like one that got their events one by one."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Records are written at the mesh's format level, and read at every earlier one."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

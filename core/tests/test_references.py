@@ -3,8 +3,6 @@
 The seed determines its cases completely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """An observer that is called in the turn fails if it returns a coroutine, because nobody would await it."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Route names, envelopes, publishing and observing, with one test for each guarantee."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import threading

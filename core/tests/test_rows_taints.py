@@ -1,7 +1,5 @@
 """Taints and parents through every operator and any number of steps, and the audit of a route."""
 
-from __future__ import annotations
-
 import itertools
 import tomllib
 from collections.abc import Callable

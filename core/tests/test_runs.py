@@ -1,7 +1,5 @@
 """Values that are published together give the same results as values that are published one by one."""
 
-from __future__ import annotations
-
 from array import array
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The state of an operator knows the route and the schema of each value in it."""
 
-from __future__ import annotations
-
 from dataclasses import field, make_dataclass
 from typing import Any
 

@@ -2,8 +2,6 @@
 because other programs and older versions depend on them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -2,8 +2,6 @@
 and invalid values are rejected without using a number.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`Scope` and the tasks of one call: who gets an error, and in which order things end."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

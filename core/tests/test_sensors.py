@@ -1,7 +1,5 @@
 """Faults of devices and connections never stop a graph, and are counted."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import threading

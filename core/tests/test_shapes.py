@@ -1,7 +1,5 @@
 """Every pattern of `graph.shapes` does what it documents, and counts the events that it rejects."""
 
-from __future__ import annotations
-
 import random
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Side outputs, such as the route for late events, carry every value that the main output can carry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

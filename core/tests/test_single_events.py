@@ -1,7 +1,5 @@
 """A single event is processed before `publish` returns, also if callbacks fail or use the graph."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A checkpoint restores the state of a Python function with the same values and types."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import datetime

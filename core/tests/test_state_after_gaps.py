@@ -1,7 +1,5 @@
 """What a gap does to the results of stages with a state, and to the roll-ups behind them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

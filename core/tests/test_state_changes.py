@@ -2,8 +2,6 @@
 and its increments are as small as its changes.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Stores on a failing disk: EIO on sync, no free inodes, too many open files."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Store files that are truncated, changed or damaged at every position."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Durable stores with real files: order, conflicts, crashes, damage, a full disk."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Lookups by time and foreign-key joins agree with plain Python, also across restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

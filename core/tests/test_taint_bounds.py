@@ -2,8 +2,6 @@
 and can only be extended.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.core import Event, Graph, MeshfoldError, Schema, Taint, TaintBound, TaintExceeded, route

@@ -2,8 +2,6 @@
 and nothing is copied without need.
 """
 
-from __future__ import annotations
-
 import pickle
 import tracemalloc
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The span records of sampled events, as Python reads them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

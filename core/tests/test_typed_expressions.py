@@ -3,8 +3,6 @@
 They compose with functions in any order, and fail over.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass

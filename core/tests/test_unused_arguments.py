@@ -1,7 +1,5 @@
 """A stage rejects each argument that would have no effect."""
 
-from __future__ import annotations
-
 import pytest
 
 import meshfold as mf

@@ -2,20 +2,17 @@
 Schemas with equal descriptors are equal.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Annotated, Any, NamedTuple, NewType, TypedDict
+from typing import Annotated, Any, NamedTuple, NewType, TypeAliasType, TypedDict
 
 import msgspec
 import numpy as np
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from meshfold import core
 from meshfold.core import (

@@ -1,7 +1,5 @@
 """Every window includes its start and excludes its end, and the time of its result lies inside it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What windows on event time keep and emit, when they close, and what type checkers know of their results."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Windows, one test for each rule. `test_references.py` compares them with plain Python in random cases."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Any
 from zoneinfo import ZoneInfo

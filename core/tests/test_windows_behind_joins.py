@@ -1,7 +1,5 @@
 """Stages on event time behind a join or a window: they go on, whichever input causes the results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

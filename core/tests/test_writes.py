@@ -1,7 +1,5 @@
 """Write bindings, guarded writes, lifecycles and control loops."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """For tests that run with several kinds of window."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold.core import Pipeline

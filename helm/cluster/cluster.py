@@ -3,8 +3,6 @@
 It runs in the namespaces that tools/cluster_test.sh creates, and ends with them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

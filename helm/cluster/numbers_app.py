@@ -3,8 +3,6 @@
 One publishes 1,000 numbers a second. Another counts them without the help of the mesh.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The fleet example with its centre in a release of the chart, and its stations outside the cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ It has the web shop of the guide, a link to a second release, and a gateway outs
 in order: tools/cluster_test.sh.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

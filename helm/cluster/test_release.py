@@ -3,8 +3,6 @@
 The tests run in order: tools/cluster_test.sh.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

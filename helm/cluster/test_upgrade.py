@@ -1,7 +1,5 @@
 """A release of the real 0.4.0 is upgraded as docs/operate/upgrade-from-0.4.md says: tools/cluster_test.sh."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import time

@@ -3,8 +3,6 @@
 A gateway of `ship` reads weights from a NATS server outside, which is also the relay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

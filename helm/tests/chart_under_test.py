@@ -1,7 +1,5 @@
 """The chart, rendered by Helm's own code without a cluster."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any, Final

@@ -2,8 +2,6 @@
 for many sets of values.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import tomllib

@@ -2,8 +2,6 @@
 and every documented value changes the rendered objects.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The chart's hook, init container and sidecar for NATS, with a real server on the rendered configuration."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`helm/nats-values.yaml` makes the official NATS chart the broker of a release."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

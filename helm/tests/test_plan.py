@@ -1,7 +1,5 @@
 """The decisions of the chart's controller."""
 
-from __future__ import annotations
-
 from msgspec import structs
 from typer.testing import CliRunner
 

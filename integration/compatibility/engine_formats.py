@@ -3,8 +3,6 @@
 Once a release has the newest level, its recorded samples are kept, and only new ones are added.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@
 operators and templates come from tables whose completeness the tests of `core` check.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Callable, Iterator

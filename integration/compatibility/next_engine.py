@@ -4,8 +4,6 @@ Both are encrypted wherever they leave a process. So the new decoders write a li
 read a new format.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ The copy adds a field to records on the wire, at the broker, in the control log 
 `docs/contributing/formats.md` describes.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 Add to it, but change nothing that is here: the saved files belong to these routes, names and operators.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

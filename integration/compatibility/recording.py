@@ -5,8 +5,6 @@ later release. Requests, answers and the messages of voters and links are sealed
 connection, so their *bodies* are recorded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import lzma

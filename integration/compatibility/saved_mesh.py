@@ -1,7 +1,5 @@
 """Saves the disks of a simulation in one archive, and starts meshes from it again."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import tarfile

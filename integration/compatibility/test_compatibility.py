@@ -1,7 +1,5 @@
 """This version opens the files of each release, continues its work, and understands its messages."""
 
-from __future__ import annotations
-
 import shutil
 from functools import partial
 from pathlib import Path

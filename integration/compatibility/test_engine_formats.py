@@ -1,7 +1,5 @@
 """The Rust code writes the recorded bytes of the newest format level, and reads those of every level."""
 
-from __future__ import annotations
-
 import pytest
 
 from integration.compatibility.engine_formats import recorded, result_of

@@ -3,8 +3,6 @@
 Run it once for each release. `--replace` is for a version that is not released yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import lzma
 import shutil

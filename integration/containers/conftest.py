@@ -1,7 +1,5 @@
 """Fixtures of the container tests: a Docker engine, and a running mesh for each test."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any

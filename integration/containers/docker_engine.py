@@ -2,8 +2,6 @@
 and removes what earlier runs have left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import io
@@ -62,7 +60,7 @@ def _alive(owner: str) -> bool:
     number, _, began = owner.partition("-")
     try:
         return f"{psutil.Process(int(number)).create_time():.0f}" == began
-    except (ValueError, psutil.Error):
+    except ValueError, psutil.Error:
         return False
 
 

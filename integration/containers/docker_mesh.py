@@ -2,8 +2,6 @@
 with the restrictions of compose.yaml.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

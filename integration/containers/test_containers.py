@@ -5,8 +5,6 @@ The apps of the nodes write ledgers (apps/counting.py) independently of the mesh
 The ledgers and the accounting must agree.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The image is small, lists its contents, and runs as any user."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The pipelines that the rehearsal adds to the fleet example. Each site bills its own stations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import meshfold as mf

@@ -1,7 +1,5 @@
 """The centre of the fleet's rehearsal, and its version with plain processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The files of the fleet example, and what the rehearsals change in them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compares the rows in PostgreSQL with DuckDB's, given the readings that the rehearsal has destroyed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ Each station is a process behind a slow connection. The last one belongs to the 
 `MESHFOLD_TEST_MINUTES` and `MESHFOLD_TEST_STATIONS` change the size of a run, which needs three stations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """A station of the fleet's rehearsal: its gateway, its connection, and the file of its logger."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shutil

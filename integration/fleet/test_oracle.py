@@ -1,7 +1,5 @@
 """The comparison of the fleet's rehearsal finds each kind of error."""
 
-from __future__ import annotations
-
 import pytest
 
 from integration.fleet.oracle import LostReadings, Row, differences

@@ -1,7 +1,5 @@
 """Thirty stations against a centre of plain processes."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The stations measure for some seconds, and the time until their next readings is skipped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

@@ -1,7 +1,5 @@
 """The HTTP API with third-party tools: curl, generated clients and schemathesis. See `make test-clients`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

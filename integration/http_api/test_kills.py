@@ -1,7 +1,5 @@
 """Two API nodes are killed again and again, and lose their folders each time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ Each app appends what it has published or handled to a file in the folder `RECOR
 sends the messages that the gateway reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Compares what an upgraded mesh has stored with DuckDB's results for the readings that the apps recorded."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ It is also rolled back once. The mesh has open windows, dead letters, a retired 
 file, a linked site that is upgraded later, and two offline devices, one of them with a full outbox.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The templates are found by their entry points, also from a file, and a missing extra is named."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

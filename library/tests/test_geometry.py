@@ -1,7 +1,5 @@
 """The families `geometry` and `animation`, compared with values worked out by hand."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

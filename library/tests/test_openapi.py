@@ -1,7 +1,5 @@
 """`web.openapi` against a real server."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """The importer maps the components of reflow to the standard library, and knows all others."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy

@@ -1,7 +1,5 @@
 """The family `signal`, compared with SciPy on the whole signal, and with values worked out by hand."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

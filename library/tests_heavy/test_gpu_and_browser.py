@@ -1,7 +1,5 @@
 """The families `gpu` and `browser`, on a Vulkan driver and on Chromium."""
 
-from __future__ import annotations
-
 import io
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The family `inference`, on small models whose results can be worked out by hand."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from pathlib import Path

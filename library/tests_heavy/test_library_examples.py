@@ -1,7 +1,5 @@
 """The examples of the standard library that need real recordings, and the benchmark."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

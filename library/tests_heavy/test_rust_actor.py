@@ -1,7 +1,5 @@
 """The example with an actor in Rust: built with maturin, installed from its wheel, and run in a gateway."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

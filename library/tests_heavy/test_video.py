@@ -1,7 +1,5 @@
 """The family `video`, on a real recording and a real RTSP server."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

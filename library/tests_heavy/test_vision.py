@@ -2,8 +2,6 @@
 and with values worked out by hand.
 """
 
-from __future__ import annotations
-
 import io
 import itertools
 import struct

@@ -1,7 +1,5 @@
 """`import meshfold as mf`: a few names, which are loaded when they are used."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import subprocess
 import sys

@@ -5,8 +5,6 @@ find inputs that reach later checks. Accepted input must be a valid one, or have
 encoded again. Any other error is a bug.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Callable

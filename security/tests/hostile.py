@@ -2,8 +2,6 @@
 and nothing else has changed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -4,8 +4,6 @@ A conftest imports the hook. It remembers every key that is created or read,
 and searches every test report for them.
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 from collections.abc import Callable, Generator

@@ -5,8 +5,6 @@ Run it after a change of a format: `python -m security.tests.make_vectors`. HPKE
 each message, so files with such messages differ after each run. The expected results do not change.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

@@ -3,8 +3,6 @@
 The test controls the clock.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 from unittest import mock

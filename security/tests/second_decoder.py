@@ -5,8 +5,6 @@ the standard library. It reads the test vectors in security/vectors, and returns
 reason for a refusal.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct
@@ -314,7 +312,7 @@ def unwrap(case: dict[str, Any], box: bytes, info: bytes, reason: str) -> bytes:
     private = derived_private(case["wrap_secret"], b"MF1 wrapping key")
     try:
         return HPKE.decrypt(box, private, info=info)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise Refused(reason) from None
 
 
@@ -631,7 +629,7 @@ def join_payload(message: bytes, cluster: bytes, secret: bytes, static: X25519Pr
     try:
         noise.mix_key(static.exchange(X25519PublicKey.from_public_bytes(message[:32])))
         return ChaCha20Poly1305(noise.key).decrypt(bytes(12), message[32:], noise.hash)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise Refused("tag") from None
 
 

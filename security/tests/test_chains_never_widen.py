@@ -5,8 +5,6 @@ The tests compare `covers` with a slow and simple implementation.
 Each run checks ten thousand random chains, and a hundred thousand if MESHFOLD_LONG=1 is set.
 """
 
-from __future__ import annotations
-
 import os
 import random
 

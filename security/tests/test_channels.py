@@ -1,7 +1,5 @@
 """Secure channels and hash chains against a broker that replays, alters, delays and misdirects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A node gets the keys of the epochs since its right began, and earlier ones only with REPLAY_READ."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

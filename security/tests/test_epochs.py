@@ -1,7 +1,5 @@
 """Key epochs, without a network: rotation, revocation, overlap, commitments and shredding."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

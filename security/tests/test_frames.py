@@ -1,7 +1,5 @@
 """Frames, grants and keys of two nodes, without a network."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A grant store with small limits decides like a list of grants without a cache."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache
 from itertools import product

@@ -3,8 +3,6 @@
 At least a hundred variants.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

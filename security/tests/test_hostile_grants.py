@@ -3,8 +3,6 @@
 Each row of docs/contributing/hostile.toml is tested in at least a hundred variants.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import struct

@@ -1,7 +1,5 @@
 """Hostile key files, and NATS servers that choose hostile nonces."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 and somebody who has only their key cannot add to it or change it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_security import Opened

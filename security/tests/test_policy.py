@@ -1,7 +1,5 @@
 """Policy records: a majority must sign them, they never go back, and a node stops if it has no recent one."""
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -1,7 +1,5 @@
 """A reader that predicts headers accepts and refuses exactly what one without predictions does."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

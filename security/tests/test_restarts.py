@@ -1,7 +1,5 @@
 """State across restarts: replay windows and the order of incarnations. A forked process gets no keys."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import random

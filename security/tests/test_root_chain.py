@@ -1,7 +1,5 @@
 """Only the recovery key that a mesh has committed to can replace its root keys."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Secrets do not appear in reprs, error messages, logs, or tracebacks with local variables."""
 
-from __future__ import annotations
-
 import base64
 import io
 import logging

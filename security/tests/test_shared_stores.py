@@ -1,7 +1,5 @@
 """Several voters have the same keys under the same names, and a key is on disk when a call returns."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

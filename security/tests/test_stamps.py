@@ -1,7 +1,5 @@
 """The conversions of a stamp agree with its layout in docs/reference/wire.md."""
 
-from __future__ import annotations
-
 import doctest
 
 import pytest

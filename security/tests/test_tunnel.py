@@ -1,7 +1,5 @@
 """The tunnel between sites: who is admitted, and what old or changed handshakes can do."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

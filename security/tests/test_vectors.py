@@ -2,8 +2,6 @@
 and both find the expected content or the expected refusal.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

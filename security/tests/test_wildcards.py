@@ -1,7 +1,5 @@
 """A `*` in a pattern matches one token, and gives no key that opens more."""
 
-from __future__ import annotations
-
 import itertools
 
 from meshfold.security import Capability

@@ -1,7 +1,5 @@
 """Voter lists for the test vectors and the fuzzer."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from meshfold_security.issuer import Issuer

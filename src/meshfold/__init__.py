@@ -7,8 +7,6 @@ The rest of the public API is in `meshfold.core` (errors in `meshfold.core.error
 `meshfold.actors`, `meshfold.connectors`, `meshfold.testing`, `meshfold.consensus` and `meshfold.security`.
 """
 
-from __future__ import annotations
-
 # Importing `typing` would take most of the time before the command line handles Ctrl-C.
 TYPE_CHECKING: bool = False  # without the annotation, Jedi ignores the imports below
 if TYPE_CHECKING:

@@ -4,8 +4,6 @@ Start with `Node`, which publishes and consumes routes across the mesh. The name
 on first use, so that a command loads only what it needs.
 """
 
-from __future__ import annotations
-
 # Importing `typing` would take most of the time before the command line handles Ctrl-C.
 TYPE_CHECKING: bool = False  # without the annotation, Jedi ignores the imports below
 if TYPE_CHECKING:

@@ -7,8 +7,6 @@ always reproduces the same run.
 With pytest, use the `mesh` fixture. Otherwise, call `simulate`. See `docs/guide/testing.md`.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ The limits are close to the current counts, so that a regression fails. docs/per
 measurements with real processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """What fails a test by itself, and how a run is repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

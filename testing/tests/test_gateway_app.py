@@ -1,7 +1,5 @@
 """A gateway file runs wherever an app does, with simulated sources and sinks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

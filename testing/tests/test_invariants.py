@@ -1,7 +1,5 @@
 """The simulation checks the invariants of registered objects."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from contextlib import closing

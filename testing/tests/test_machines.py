@@ -1,7 +1,5 @@
 """What simulated code gets in place of the operating system: time, randomness, threads, sockets and disks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import queue

@@ -1,7 +1,5 @@
 """A simulated mesh as a user's test sees it: nodes, time and faults."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A power cut discards what the files of a machine have not synced."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """`Pipeline.union` on durable routes, against a batch computation."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The checks of `chaos.py` find each kind of wrong measurement."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

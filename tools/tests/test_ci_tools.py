@@ -2,8 +2,6 @@
 in dependency lists and in test reports.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Every error class and every reason is used in the code and in a test, or is listed here as reserved."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

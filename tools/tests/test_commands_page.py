@@ -1,7 +1,5 @@
 """The manual page of the commands is up to date."""
 
-from __future__ import annotations
-
 import typer
 
 from meshfold_ops.cli.app import app

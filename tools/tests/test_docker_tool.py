@@ -1,7 +1,5 @@
 """tools/docker.sh stops only what it has started, and says why there is no engine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -9,8 +9,6 @@ A document that needs `rules` has its ```toml block with roles as `rules.toml`, 
 ```text, ```console and every other kind are for reading.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ Every example begins with the names of `meshfold.core`, its actors and its error
 and the routes below.
 """
 
-from __future__ import annotations
-
 import doctest
 import inspect
 from functools import cache

@@ -1,7 +1,5 @@
 """Every test that a page of the manual names exists."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

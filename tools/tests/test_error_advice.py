@@ -4,8 +4,6 @@ The check is static, so it also covers the errors that no test raises. It reads 
 packages, except docstrings. Commands are also checked in docstrings, documents, scripts and the chart.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import pkgutil
@@ -144,7 +142,7 @@ def is_attribute(dotted: str) -> bool:
     if first == "meshfold":
         try:
             pkgutil.resolve_name(dotted)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return False
     if first not in roots():
         return True

@@ -1,7 +1,5 @@
 """Every record goes through the codec, and no shape changes without a new format level."""
 
-from __future__ import annotations
-
 import re
 from fnmatch import fnmatch
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The fuzzer finds a planted error, and every fuzz target runs for a moment without one."""
 
-from __future__ import annotations
-
 import pytest
 
 from security.tests.fuzz_targets import Target

@@ -1,7 +1,5 @@
 """Every row of hostile input has a test that always has to pass, and the page of the manual is up to date."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

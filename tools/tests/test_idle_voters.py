@@ -1,7 +1,5 @@
 """`idle_voters.py` counts no election in an idle group, and one in a group whose leader was killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """All dependencies of an installed Meshfold have permissive licences."""
 
-from __future__ import annotations
-
 import re
 from importlib import metadata
 

@@ -1,7 +1,5 @@
 """The manual has an example of every public name, and the names that it promises exist."""
 
-from __future__ import annotations
-
 import re
 from operator import attrgetter
 from pathlib import Path

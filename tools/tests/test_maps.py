@@ -1,7 +1,5 @@
 """The files that the page on the architecture and the READMEs of the code name are there."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

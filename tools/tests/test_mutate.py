@@ -1,7 +1,5 @@
 """The mutation command tells caught, surviving and endless mutants apart, and its table is current."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

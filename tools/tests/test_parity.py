@@ -1,7 +1,5 @@
 """The table of features can only say that a feature works if a test proves it."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

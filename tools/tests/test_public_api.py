@@ -1,7 +1,5 @@
 """The list of public names is up to date."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tools import public_api, public_objects

@@ -2,8 +2,6 @@
 and the workflows are valid.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

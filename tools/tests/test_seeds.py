@@ -1,7 +1,5 @@
 """Generated tests get new seeds on request, and keep those that have failed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What programs can call takes durations, instants and choices in one way."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator
@@ -60,7 +58,7 @@ def parameters() -> Iterator[tuple[str, str, str]]:
     for name, call in calls.items():
         try:
             signature = inspect.signature(call)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             continue
         yield from ((name, own.name, str(own.annotation)) for own in signature.parameters.values())
     yield from (("Network.add", name, str(kind)) for name, kind in ActorOptions.__annotations__.items())

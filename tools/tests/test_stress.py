@@ -2,8 +2,6 @@
 and an operator that is replaced.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The manual page of the templates is up to date."""
 
-from __future__ import annotations
-
 from tools import template_page
 
 

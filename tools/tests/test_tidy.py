@@ -1,7 +1,5 @@
 """The repository follows its own rules, and each check finds a violation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """tools/unique_coverage.py finds what would lose its last test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

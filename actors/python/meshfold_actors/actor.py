@@ -1,7 +1,5 @@
 """The `Actor` base class, and the `actor` decorator for functions."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The allowlist for the side effects of actors."""
 
-from __future__ import annotations
-
 import io
 import os
 import re
@@ -308,7 +306,7 @@ def split_url(url: str) -> tuple[str, int]:
         host = parts.hostname if _SERVER.fullmatch(parts.netloc) else None
         port = _PORTS[parts.scheme]
         port = parts.port or port
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         host = None
         port = 0
     if not host:

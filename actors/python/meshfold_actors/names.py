@@ -1,7 +1,5 @@
 """Names of actors and ports, and the errors for wrong ones."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from meshfold_core.errors import WiringError

@@ -1,7 +1,5 @@
 """Networks of actors, which run as the operators, routes and edges of one graph."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

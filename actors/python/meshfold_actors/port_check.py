@@ -3,8 +3,6 @@
 Anything that cannot be decided from the source is checked during ticks.
 """
 
-from __future__ import annotations
-
 import ast
 import difflib
 import dis
@@ -50,7 +48,7 @@ def _tree(method: FunctionType) -> ast.FunctionDef | ast.AsyncFunctionDef | None
                 return tree
             case _:
                 return None
-    except (OSError, SyntaxError, TypeError):
+    except OSError, SyntaxError, TypeError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Ports of actors: typed inputs and outputs, and how an actor waits for its inputs."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar

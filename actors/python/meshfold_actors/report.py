@@ -1,7 +1,5 @@
 """The lifecycle and failure reports of a network."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, Literal

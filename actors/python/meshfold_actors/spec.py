@@ -1,7 +1,5 @@
 """Plain-data descriptions of networks: their definitions, and the actors that result from them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Protocol

@@ -3,8 +3,6 @@
 A tick modifies a copy, so a committed `Memory` is never changed.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Iterator, MutableMapping

@@ -1,7 +1,5 @@
 """Ticks: single invocations of an actor, with their inputs, state and outputs."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass

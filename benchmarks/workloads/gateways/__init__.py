@@ -3,8 +3,6 @@
 The gateway, the voter and the NATS server are measured. Telegraf neither encrypts nor keeps a copy on disk.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 `$broker` is a URL.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("MESHFOLD", "SITE_RULES", "TAGS", "TELEGRAF", "tags_csv")

@@ -1,7 +1,5 @@
 """The devices and the database around a gateway. Their cost is not measured."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

@@ -4,8 +4,6 @@ The records are JSON with eight fields. Only Meshfold encrypts, signs and keeps 
 not measured, compares the count and the sum of the results with those of the input.
 """
 
-from __future__ import annotations
-
 import math
 import resource
 import time

@@ -3,8 +3,6 @@
 It is a lower bound for each role. It has no lineage, grants, heartbeats, leases or checkpoints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import os

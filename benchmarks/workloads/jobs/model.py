@@ -1,7 +1,5 @@
 """The records of the two jobs, and what both systems have in common: the case, the schedule and the check."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from dataclasses import dataclass

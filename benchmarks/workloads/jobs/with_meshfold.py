@@ -1,7 +1,5 @@
 """The processes of the two jobs in Meshfold, with the code that the guides teach."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable

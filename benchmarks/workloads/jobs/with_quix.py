@@ -1,7 +1,5 @@
 """The processes of the two jobs in Quix Streams, on Kafka. They run exactly once, with default options."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

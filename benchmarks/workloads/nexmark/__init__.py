@@ -6,8 +6,6 @@ With failover, the cost is that of the producer, the broker, the voter,
 the worker and a reader of the results.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib.util
 import time

@@ -6,8 +6,6 @@ and 10,000 happen in a second. Half of the bids are for a hot auction, and three
 come from a hot person.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """Eight queries of Nexmark as pipelines. `with_bytewax.py` has the same."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The queries of `queries.py` with Bytewax, which passes objects on without encoding them."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta

@@ -4,8 +4,6 @@ A path is resolved and checked on every use, not only once, because its symbolic
 when a certificate is renewed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

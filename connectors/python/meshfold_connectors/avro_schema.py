@@ -4,8 +4,6 @@ fastavro has no limits of its own. Some Avro values take no bytes, so a few byte
 them, and deep nesting would overflow the stack of the process. A schema is therefore measured before its use.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from decimal import Decimal

@@ -3,8 +3,6 @@
 python-can blocks, so a background thread receives the frames and passes them to a `ReadingBuffer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Loads a DBC file, and decodes CAN frames with it. This module does no I/O on a bus."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

@@ -4,8 +4,6 @@ It contains the built-in connectors and those of other packages. A package regis
 entry point in the group `meshfold.sources` or `meshfold.sinks`.
 """
 
-from __future__ import annotations
-
 import importlib
 from importlib import metadata
 from typing import Any, Final, Literal, NamedTuple, TypeAlias

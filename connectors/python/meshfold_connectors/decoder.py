@@ -1,7 +1,5 @@
 """Decodes the messages of a source into readings. The engine does the work for each message."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar

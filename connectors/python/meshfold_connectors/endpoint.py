@@ -3,8 +3,6 @@
 An `Endpoint` never contains a password, so it is safe to include in error messages and logs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -59,7 +57,7 @@ class Endpoint(NamedTuple):
         try:
             parts = urlsplit(url)
             port = parts.port or ports[parts.scheme]
-        except (ValueError, KeyError, AttributeError):
+        except ValueError, KeyError, AttributeError:
             raise ConfigError("the URL is not valid", fix=f"write {form}", item="url") from None
         if parts.password is not None or "@" in parts.path + parts.query + parts.fragment:
             raise ConfigError(

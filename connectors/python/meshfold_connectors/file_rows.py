@@ -1,7 +1,5 @@
 """Splits the bytes of a text file into rows: lines, or the records of CSV (RFC 4180). It opens no file."""
 
-from __future__ import annotations
-
 import codecs
 import csv
 import functools

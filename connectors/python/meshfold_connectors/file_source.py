@@ -1,7 +1,5 @@
 """A source that follows text files in a folder, like `tail -F`, and saves how far it has read each."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

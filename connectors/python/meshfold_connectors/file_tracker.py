@@ -8,8 +8,6 @@ same name and the same first lines is being written again, and is not read until
 Invariant: reading continues at an offset only while the bytes before it are unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import hashlib

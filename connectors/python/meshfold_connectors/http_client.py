@@ -4,8 +4,6 @@ Redirects are not followed, and proxies of the environment are not used, so a re
 servers of its connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -3,8 +3,6 @@
 Invariant: the cursor changes only with the last page of a poll, so all pages belong to the same query.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A sink that sends events to a URL, one in each request or in batches."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """A source that polls a URL, with pages and a cursor."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -334,7 +332,7 @@ def _filter_of(endpoint: Endpoint) -> TopicFilter:
 def _linked(url: httpx.URL, target: str) -> str:
     try:
         after = url.join(target)
-    except (httpx.InvalidURL, ValueError):
+    except httpx.InvalidURL, ValueError:
         raise ConfigError("the next page has no valid URL", item="next_page") from None
     if (after.scheme, after.netloc) != (url.scheme, url.netloc):
         raise ConfigError(

@@ -1,7 +1,5 @@
 """Fills the placeholders in the URL and the body of a request. A value cannot change their structure."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

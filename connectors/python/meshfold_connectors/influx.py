@@ -3,8 +3,6 @@
 It also works with other servers that accept the line protocol, such as Grafana Live.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final

@@ -1,7 +1,5 @@
 """Converts events to points of the InfluxDB line protocol. This module does no network I/O."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A source that reads a Linux input device, built on python-evdev."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, Literal

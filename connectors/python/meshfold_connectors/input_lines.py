@@ -1,7 +1,5 @@
 """Turns the key presses of a barcode scanner into lines of text. It has no device and no clock."""
 
-from __future__ import annotations
-
 import string
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 The client library blocks, so each connection runs its calls in a dedicated thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

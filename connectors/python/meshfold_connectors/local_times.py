@@ -4,8 +4,6 @@ The evidence is the order of the readings of one key and topic, which can be asc
 their time of arrival. A reading for which neither decides is rejected.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

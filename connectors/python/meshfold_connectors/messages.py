@@ -1,7 +1,5 @@
 """Encodes events as the messages of sinks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final

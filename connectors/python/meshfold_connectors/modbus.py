@@ -3,8 +3,6 @@
 The library's own retries and reconnects are disabled, because a retried request could write a setpoint twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Groups Modbus tags into requests, and decodes the responses. This module does no network I/O."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 This module does no network I/O.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import math
@@ -145,7 +143,7 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
                     values.update(layout.unpack(layout.pack(number)))
                 if isinstance(number, int) and (not is_float or number >> 8 * layout.size - 2 > 0):
                     values.update(layout.unpack(number.to_bytes(layout.size, signed=number < 0)))
-            except (struct.error, OverflowError):
+            except struct.error, OverflowError:
                 raise ValueError(f"`missing` has {number}, which is not a raw value of its type") from None
         return frozenset(values)
 
@@ -181,7 +179,7 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """
         try:
             data = self._pack(value, exponent)
-        except (struct.error, OverflowError):
+        except struct.error, OverflowError:
             raise Rejected(f"{value} does not fit {self.key}, which is a {self.type}") from None
         return list(struct.unpack(f"{'<' if self.swaps_bytes else '>'}{self.count}H", data))
 

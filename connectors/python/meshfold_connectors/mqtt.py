@@ -3,8 +3,6 @@
 Both use QoS 1, and support MQTT 5 and 3.1.1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

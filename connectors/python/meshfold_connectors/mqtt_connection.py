@@ -3,8 +3,6 @@
 The connection reads from its socket only on demand, so TCP flow control applies backpressure to the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -3,8 +3,6 @@
 paho copies the rest of the packet for each property, so any publisher could stall a subscriber.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("split_properties",)

@@ -4,8 +4,6 @@ MQTT does not mark their end, and a silent connection may be broken. So after a 
 messages, the client sends a request that has no effect. They are complete if the response arrives first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -4,8 +4,6 @@ After a failover, the broker can publish the will of the old node later than the
 a sink subscribes to its own status, and corrects it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

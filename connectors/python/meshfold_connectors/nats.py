@@ -3,8 +3,6 @@
 These connectors exchange plain messages with other NATS clients. They do not use the mesh's own broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -4,8 +4,6 @@ The subscription also monitors the server's clock, which serves as a heartbeat t
 subscription.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Finds the variables below a node of an OPC UA server."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

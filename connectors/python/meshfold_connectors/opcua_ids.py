@@ -4,8 +4,6 @@ asyncua's own parser ignores parts that it does not know, and its client ignores
 indexes. Either behaviour could silently address the wrong node.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import uuid

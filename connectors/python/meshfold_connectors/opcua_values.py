@@ -5,8 +5,6 @@ two servers, it would decode the structures of one with the layout of the other.
 the definitions itself (OPC 10000-6, 5.2), and uses the library for the built-in types.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import math

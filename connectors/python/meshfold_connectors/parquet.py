@@ -6,8 +6,6 @@ finished files elsewhere has no effect. Other processes may write to the folder,
 only if this sink could have generated it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -108,7 +106,7 @@ class Parquet:
             written = _COMMIT.decode(folder.read(name, _OFFSET_BYTES_MAX))
         except FileNotFoundError:
             return None
-        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeError, RecursionError:
             written = None
         if written is None or not re.fullmatch(re.escape(self._name) + _ENDING, written.file):
             raise StoreDamaged(

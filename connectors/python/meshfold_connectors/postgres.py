@@ -3,8 +3,6 @@
 Rows and the sink's offset are written in one transaction, which gives exactly-once delivery.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

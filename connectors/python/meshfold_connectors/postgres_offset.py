@@ -7,8 +7,6 @@ Invariant: a write appends only if that row is as this connection has left it, s
 never mixed.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final, NamedTuple
 

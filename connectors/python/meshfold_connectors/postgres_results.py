@@ -4,8 +4,6 @@ Each row keeps the id of its event. A provisional row is replaced by the next up
 row is never replaced, so the results of two producers that have the same `result_id` are both kept.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Compares a PostgreSQL table with the columns of a route, and migrates it if no data can be lost."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@
 reported as a gap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """The declaration of a durable route without Python types, in a gateway file or an HTTP request."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -4,8 +4,6 @@ It uses `HttpClient`, because the client of confluent-kafka follows the proxies 
 neither its responses nor its cache.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -104,7 +102,7 @@ class SchemaRegistry:
         for schema_id in ids[:LOOKUPS_MAX]:
             try:
                 lookups[schema_id] = await self._look_up(schema_id)
-            except (ConnectionError, ConfigError):
+            except ConnectionError, ConfigError:
                 # The messages before this id need not wait. The next call begins with it.
                 if not lookups:
                     raise

@@ -3,8 +3,6 @@
 The port is non-blocking and is read from the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import termios

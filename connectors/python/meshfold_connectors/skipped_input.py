@@ -1,7 +1,5 @@
 """Counts the input of a source that yields no reading, and warns if there is no other."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -5,8 +5,6 @@ It follows section 5 of the Sparkplug specification 3.0.0. It has no connection 
 Invariant: an alias is resolved only by a birth that this connection has received.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The field numbers and data types are those of the Sparkplug specification 3.0.0,
 Fields that no reading needs are left out.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any, Final
 

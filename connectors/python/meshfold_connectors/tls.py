@@ -3,8 +3,6 @@
 Certificates are read again for each connection, so a renewed certificate takes effect without a restart.
 """
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass
 

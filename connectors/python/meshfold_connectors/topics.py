@@ -3,8 +3,6 @@
 Servers are compared by their addresses as they are written, without resolving a name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reads and writes the headers `traceparent` and `tracestate` of W3C Trace Context."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """What an API node remembers about tokens."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.testing import SimulatedMesh

@@ -1,7 +1,5 @@
 """The HTTP API follows the declaration of a route, whatever a reader or a second writer says."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The table `[api]` of a gateway file."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import AsyncGenerator

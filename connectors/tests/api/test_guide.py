@@ -1,7 +1,5 @@
 """The commands of the guide to the HTTP API run under the rules of that guide."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Each operation of the HTTP API, on two API nodes of a real mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """A client of the HTTP API."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import AsyncGenerator, AsyncIterator

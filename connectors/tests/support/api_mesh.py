@@ -1,7 +1,5 @@
 """A closed mesh with a shop, two API nodes and a token."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass

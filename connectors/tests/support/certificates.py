@@ -1,7 +1,5 @@
 """An authority with a certificate for a server on the loopback, and one for a client."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Uses a connector without a node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterable

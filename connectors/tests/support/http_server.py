@@ -1,7 +1,5 @@
 """An HTTP server in a thread, whose responses a test decides."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Checks that the keys or partitions of a source have separate watermarks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The servers that CI has: mosquitto, PostgreSQL, and a device on libmodbus."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -1,7 +1,5 @@
 """Runs a gateway file in the process of the test, as `meshfold node run` does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator

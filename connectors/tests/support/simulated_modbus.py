@@ -1,7 +1,5 @@
 """A Modbus TCP device with a switch for each quirk of real devices."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -5,8 +5,6 @@ voter therefore measures how late its timer fires and how long its disk writes t
 multiple of these delays, within the limits of `RaftTiming`.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from typing import Final

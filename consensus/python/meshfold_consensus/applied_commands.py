@@ -5,8 +5,6 @@ number of ids is bounded for each writer, so a busy writer cannot evict the ids 
 depends only on the commands and their order, and is therefore the same on every voter.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final

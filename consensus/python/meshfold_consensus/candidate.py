@@ -5,8 +5,6 @@ duplicated, so all of them are idempotent: a campaign carries a unique claim, an
 fencing token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -11,8 +11,6 @@ All retries of a command have the same id. A command that was already applied is
 returns its original result.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass

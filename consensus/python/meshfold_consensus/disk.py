@@ -4,8 +4,6 @@ Written data is durable after `sync` on the file. The creation or removal of a f
 `sync_folder`. Tests substitute a `Disk` that loses unsynced writes, tears writes, fills up or fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

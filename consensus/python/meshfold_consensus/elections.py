@@ -4,8 +4,6 @@ All elections share one control log. Grants and resignations are log entries und
 Keep-alives stay in memory, so an election with a stable leader writes nothing to the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

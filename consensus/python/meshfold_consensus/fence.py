@@ -4,8 +4,6 @@ A `Fence` stores the highest token that it has accepted and rejects lower ones, 
 A new highest token is on disk before it is accepted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import threading

@@ -9,8 +9,6 @@ A power failure damages at most one slot. The term, the vote and the generation 
 both slots before `write` returns, so a single damaged slot never loses a vote.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import astuple, dataclass, replace
 from typing import Final

@@ -5,8 +5,6 @@ Readers in the same event loop can watch for changes. Application data (`Storage
 and the ids of applied commands are all bounded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right, insort
 from collections import deque

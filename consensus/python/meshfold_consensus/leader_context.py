@@ -5,8 +5,6 @@ With `async with`, the block is cancelled as soon as the lease is lost, and `Not
 lost while the block ran, `NotLeader` is raised when the block ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

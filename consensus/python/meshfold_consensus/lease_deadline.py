@@ -5,8 +5,6 @@ keep-alive, not when the response arrives, so the holder always stops before the
 response that arrives after the lease has expired does not renew it.
 """
 
-from __future__ import annotations
-
 __all__ = ("LeaseDeadline",)
 
 

@@ -10,8 +10,6 @@ Invariants:
 - After a step-down, the former leader cannot campaign for a short time, so that another node can win.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass

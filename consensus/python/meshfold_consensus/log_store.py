@@ -18,8 +18,6 @@ Invariants:
   fencing tokens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

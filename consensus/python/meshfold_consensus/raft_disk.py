@@ -5,8 +5,6 @@ A voter's snapshot contains the group's members as well as the control state. It
     length of the members 4 | members | control state
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

@@ -13,8 +13,6 @@ A single voter is a group of one and forms its own majority. It needs no ticks, 
 timeout, and can still serve reads while the disk is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -4,8 +4,6 @@ These functions handle two disasters: a log whose tail is damaged, and the perma
 voters.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

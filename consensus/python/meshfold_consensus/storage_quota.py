@@ -5,8 +5,6 @@ policy and leases), and applications cannot use up their space. An owner's quota
 all owners grows, so some space is always left for the next owner.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ measures the lease from sending a keep-alive, while the voter measures it from r
 adds a margin for clock drift.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

@@ -5,8 +5,6 @@ therefore sends its token with each write. The number of a token is the log inde
 numbers increase across restarts and are never reused. Tokens are comparable only within one election.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import dataclass, field

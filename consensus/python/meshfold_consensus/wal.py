@@ -12,8 +12,6 @@ An incomplete record after the last acknowledged entry is a torn write and can b
 before that point is corruption, because truncating there would lose an acknowledged entry.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from enum import IntEnum

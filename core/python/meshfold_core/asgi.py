@@ -4,8 +4,6 @@ The server runs inside a `Scope` and stops when the scope closes. This module re
 extra.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

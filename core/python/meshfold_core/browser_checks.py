@@ -4,8 +4,6 @@ With DNS rebinding, another site points its own name at the server, so that the 
 responses. Only the `Host` header reveals that.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from urllib.parse import urlsplit

@@ -9,8 +9,6 @@ Invariants:
 - Of a resource with a `total`, a party leaves as much free as it takes. So there is room for the next party.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Callable

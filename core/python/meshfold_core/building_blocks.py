@@ -3,8 +3,6 @@
 The catalog is generated from signatures and docstrings, so it always matches the code.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Invariants:
 - The guard never closes a connection while it is authenticated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

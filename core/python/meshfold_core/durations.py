@@ -4,8 +4,6 @@ A duration is a `timedelta` or a string such as `"5s"`. Most calls also accept a
 durations do not, because timestamps are in nanoseconds and `width=5` would be ambiguous.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

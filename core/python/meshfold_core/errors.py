@@ -3,8 +3,6 @@
 Applications import them from `meshfold.core.errors`.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 __all__ = (

@@ -1,7 +1,5 @@
 """Checks for optional dependencies."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 from meshfold_core.errors import ConfigError

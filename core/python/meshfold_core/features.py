@@ -1,7 +1,5 @@
 """A bundle of all features of one graph, used by manifests and queries."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ accepts only plain file names. This prevents path traversal, both through a link
 check and through a name that was read from a file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -8,8 +8,6 @@ their own. A folder without that file is new. Increment a version whenever the c
 the new code writes. `check` must then also accept the versions of earlier releases, from format level 3 on.
 """
 
-from __future__ import annotations
-
 import os
 from enum import Enum
 from pathlib import Path
@@ -40,7 +38,7 @@ def folder_version(folder: Path) -> int:
     path = folder / VERSION_FILE
     try:
         text = path.read_bytes().strip() if path.is_file() else b"0"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     if not text.isdigit() or len(text) > _DIGITS_MAX:
         raise StoreDamaged(
@@ -117,7 +115,7 @@ class Format(Enum):
         try:
             head = msgspec.msgpack.decode(data, type=list[msgspec.Raw] | _Versioned)
             version = msgspec.msgpack.decode(head[0], type=int) if isinstance(head, list) else head.version
-        except (msgspec.MsgspecError, IndexError):
+        except msgspec.MsgspecError, IndexError:
             return
         self.check(version, path)
 

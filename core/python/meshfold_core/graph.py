@@ -5,8 +5,6 @@ for each additional feature: `flow`, `shapes`, `writes`, `payloads`, `access` an
 those features depend only on `Kernel`, never on `Graph`, and are imported on first use.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Errors for names that do not exist, but that a user of an earlier release or of another library may try."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NoReturn, TypeVar, cast

@@ -1,7 +1,5 @@
 """Parsing of what an HTTP peer sends, in time that is proportional to its size."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

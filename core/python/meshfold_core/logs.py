@@ -5,8 +5,6 @@ to a terminal or forge a log line. Every message is therefore a single line with
 every line of a traceback is indented, regardless of the log handler.
 """
 
-from __future__ import annotations
-
 import logging
 import traceback
 from typing import Final

@@ -5,8 +5,6 @@ The first hook is the outermost. If a hook raises, the call is aborted and the e
 During a delivery, the error counts as a failure of the observer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast

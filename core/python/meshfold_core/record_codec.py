@@ -10,8 +10,6 @@ A record is MessagePack or JSON. If its shape was introduced after the first lev
 three-byte prefix that contains that level. `docs/contributing/formats.md` describes how to change a shape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """A view of a graph that enforces the permissions of one principal and writes an audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
 

@@ -45,7 +45,7 @@ def query(sql: str, url: str = DATABASE) -> list[tuple[Any, ...]]:
         connection = await asyncpg.connect(url, ssl=False)
         try:
             return [tuple(row) for row in await connection.fetch(sql)]
-        except (asyncpg.UndefinedTableError, asyncpg.UndefinedColumnError):
+        except asyncpg.UndefinedTableError, asyncpg.UndefinedColumnError:
             return []
         finally:
             await connection.close()

@@ -3,8 +3,6 @@
 Both write a ledger of the events. The tests compare these ledgers with the accounting of the mesh.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

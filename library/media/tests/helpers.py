@@ -1,7 +1,5 @@
 """Runs a template once, and measures results without the libraries under test."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clips, skins and inverse kinematics, checked by trigonometry and by rendered pixels."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -1,7 +1,5 @@
 """The audio effects, measured in dB and Hz."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The drawing templates, checked by the pixels at known places."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Meshes and distance fields, checked by analytic volumes and by other readers of the files."""
 
-from __future__ import annotations
-
 import io
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The package as a whole: its entry points, graphs in the format of reflow, and the example."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import math

@@ -1,7 +1,5 @@
 """Rigid bodies and particles, checked by the formulas of mechanics."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Rendered scenes, checked by the pixels at known places."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

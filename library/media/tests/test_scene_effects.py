@@ -1,7 +1,5 @@
 """Tone mapping, ambient occlusion, vertex colours, billboards and the sky, against their formulas."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

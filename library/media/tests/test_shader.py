@@ -1,7 +1,5 @@
 """Shader networks, rendered by wgpu and compared with NumPy pixel by pixel."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator

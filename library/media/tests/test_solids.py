@@ -1,7 +1,5 @@
 """Meshes from text, L-systems and FBX files, checked by FreeType and by geometry."""
 
-from __future__ import annotations
-
 import math
 from importlib.resources import files
 from pathlib import Path

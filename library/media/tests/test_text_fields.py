@@ -1,7 +1,5 @@
 """Distance fields of text, checked by the pixels of FreeType and the distance transform of SciPy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy

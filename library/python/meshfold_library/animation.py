@@ -3,8 +3,6 @@
 Playback state is checkpointed, so a profile resumes where it stopped after a restart.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 All of the browser's traffic goes through a local SOCKS proxy, which enforces `Effects.http`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 Tensors are copied to the GPU and back for each event.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, Literal

@@ -3,8 +3,6 @@
 A parameter of type `Seconds` also accepts a string such as "5s".
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec

@@ -3,8 +3,6 @@
 All times are in nanoseconds, either since 1970 or since the start of a recording.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec

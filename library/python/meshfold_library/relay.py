@@ -3,8 +3,6 @@
 FFmpeg and Chromium follow redirects and links on their own, so checking only the first address is not enough.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import socketserver

@@ -6,8 +6,6 @@ Results then have the taint DELIVERY_DROPPED for as long as the missing data wou
 same way, results inherit the taints and labels of each input event for as long as it affects them.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from typing import Any, Final

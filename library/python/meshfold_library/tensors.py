@@ -3,8 +3,6 @@
 The dtype and shape are checked when the network is validated, so a mismatch is found before any event flows.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from meshfold_actors.ports import In, Var

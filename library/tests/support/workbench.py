@@ -1,7 +1,5 @@
 """Runs one template, for the tests of the standard library."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Sequence
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Whose a state directory has to be: what another local user prepared is refused."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The keys of producers have the bytes that checkpoints have stored, and can be taken apart again."""
 
-from __future__ import annotations
-
 import doctest
 
 import pytest

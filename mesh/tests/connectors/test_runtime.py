@@ -1,7 +1,5 @@
 """`Node.source` and `Node.sink`, with peers in memory and on simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime

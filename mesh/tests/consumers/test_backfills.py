@@ -1,7 +1,5 @@
 """In a replay, nothing that is stored is late."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

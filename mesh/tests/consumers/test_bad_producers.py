@@ -1,7 +1,5 @@
 """One device's values and clock stop no reader of its fleet, and `status` names the device."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

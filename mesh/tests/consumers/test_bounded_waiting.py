@@ -1,7 +1,5 @@
 """What happens to results that wait for an origin, when the origin, the state or the pipeline changes."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A rewind supersedes its earlier results, and one command corrects the consumers downstream."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """A changelog agrees with a dictionary, through lost writes, takeovers, trimming and data loss."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

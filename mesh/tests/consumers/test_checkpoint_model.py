@@ -1,7 +1,5 @@
 """After a crash at any time, a task finds its last checkpoint on disk, with its offset and its outputs."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """A pipeline with failover publishes its results before it closes, because it may have no successor."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant

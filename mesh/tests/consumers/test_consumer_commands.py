@@ -2,8 +2,6 @@
 with checkpoints on the disk and at the broker.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """What the voters tell and store about consumers, if a member asks them directly."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -15,8 +15,6 @@
    On a temporary folder, a consumer needs failover.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

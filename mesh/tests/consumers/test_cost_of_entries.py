@@ -1,7 +1,5 @@
 """What an entry of a fleet's backlog costs a worker, in Python calls so that speed does not matter."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

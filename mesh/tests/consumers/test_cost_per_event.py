@@ -1,7 +1,5 @@
 """The Python calls and the stored entries that an event costs all nodes together."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

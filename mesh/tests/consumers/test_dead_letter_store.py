@@ -1,7 +1,5 @@
 """The dead-letter store alone: what it saves, and what that costs."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

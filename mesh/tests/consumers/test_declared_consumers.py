@@ -1,7 +1,5 @@
 """The handles of consumers that are declared before their node is entered."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

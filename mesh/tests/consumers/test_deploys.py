@@ -1,7 +1,5 @@
 """After a deploy, the state of a pipeline is what the new program computes from the stored input."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

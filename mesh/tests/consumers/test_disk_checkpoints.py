@@ -1,7 +1,5 @@
 """Pipelines without failover, whose checkpoints are on the disk of their node."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

@@ -3,8 +3,6 @@
 `tools/kill_workers.py` does the same with processes that are killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

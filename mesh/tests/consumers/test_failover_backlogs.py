@@ -1,7 +1,5 @@
 """No backlog and no single event stops a consumer for good."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 a takeover is a new task from the saved state.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

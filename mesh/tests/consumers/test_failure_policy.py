@@ -2,8 +2,6 @@
 disk and at the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """What the log, `consumer ls` and `status --flow` show while a consumer fails, and afterwards."""
 
-from __future__ import annotations
-
 import pytest
 
 import meshfold as mf

@@ -1,7 +1,5 @@
 """The broker sends each partition of a fleet only the entries of its own devices."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """What a device states in its progress reports is attributed to it, and ends with its retirement."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A third node opens a lazy payload that has passed the operators of another node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

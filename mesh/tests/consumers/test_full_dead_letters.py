@@ -1,7 +1,5 @@
 """A consumer whose dead-letter store is full waits, says so, and loses no event."""
 
-from __future__ import annotations
-
 import pytest
 
 import meshfold as mf

@@ -1,7 +1,5 @@
 """The one command that `status` suggests for gaps follows from what is stored, and ends the finding."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """`status` reports the gaps of a consumer until they are repaired or accepted, or its results expire."""
 
-from __future__ import annotations
-
 import re
 import time
 from typing import Any

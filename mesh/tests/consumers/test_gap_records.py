@@ -1,7 +1,5 @@
 """Which gaps a task reports, and what it advises for them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """`Node.on`: an event is done when the handler has returned for it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """The reader decides whether a route has lazy payloads, and no producer makes it wait or load more."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The rewinds of a modified runner affect only its own routes, are charged to it, and end with it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A rewind keeps the results of expired input, and still publishes the windows that had none."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from typing import Any

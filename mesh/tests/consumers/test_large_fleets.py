@@ -3,8 +3,6 @@
 One node stores the frames of all devices, each with its own producer id, runs and positions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

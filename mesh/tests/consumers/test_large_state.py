@@ -1,7 +1,5 @@
 """The cost of a pipeline with a large state follows what changes, and its standby is ready for a takeover."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

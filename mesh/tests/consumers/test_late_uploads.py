@@ -1,7 +1,5 @@
 """An offline device changes when its results appear, but not their values, and delays no other device."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

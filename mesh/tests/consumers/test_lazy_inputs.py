@@ -1,7 +1,5 @@
 """Pipelines, handlers and replays fetch the lazy payloads of other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Pipelines that have both live and durable inputs."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The broker loses all checkpoints of a partitioned consumer, and the node with their copies is gone."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh.tests.support.consumer_kinds import Job, each_of

@@ -1,7 +1,5 @@
 """A consumer keeps nothing of its earlier runs in memory."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

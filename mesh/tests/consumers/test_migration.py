@@ -3,8 +3,6 @@
 `test_contract.py` has the plain case for each kind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A network of actors runs in a failover pipeline, and fails over with it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

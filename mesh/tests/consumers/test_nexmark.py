@@ -2,8 +2,6 @@
 in one graph, and as pipelines whose nodes are killed.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """What an offset has to remember across restarts, commands and outages, and who may claim one."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """What a checkpoint waits for, and what happens to the outputs after it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Sequence

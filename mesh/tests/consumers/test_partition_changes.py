@@ -1,7 +1,5 @@
 """A new version has other partitions or other keys, while the old partitions are at different offsets."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -2,8 +2,6 @@
 and those on one node share a reader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

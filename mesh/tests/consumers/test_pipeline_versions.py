@@ -3,8 +3,6 @@
 Each test is a row of docs/reference/compatibility.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """No reader counts two updates of one result."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import csv

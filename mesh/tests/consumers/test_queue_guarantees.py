@@ -1,7 +1,5 @@
 """What a queue promises about attempts, leases, pauses, removal and versions, in the simulation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Work queues."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """A state that is rebuilt without some of its input has a gap, like any other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A pipeline continues after the voters were rebuilt, which makes fencing tokens very large."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

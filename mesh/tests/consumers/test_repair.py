@@ -1,7 +1,5 @@
 """Commands repair a consumer that cannot restore its checkpoint."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any

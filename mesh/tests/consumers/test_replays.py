@@ -1,7 +1,5 @@
 """A replay makes no result final without the events that are still ahead of it in the store."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

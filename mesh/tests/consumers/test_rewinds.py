@@ -1,7 +1,5 @@
 """A rewind gives the results of an uninterrupted run, or says by a taint that it may not."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

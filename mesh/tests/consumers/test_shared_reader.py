@@ -1,7 +1,5 @@
 """Which recent batches a partition gets when it joins another reader."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from mesh.tests.support.simulated_consumers import NUMBERS

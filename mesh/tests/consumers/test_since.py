@@ -1,7 +1,5 @@
 """The `since` of a new consumer is an event time."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A sink with transactions changes from the superseded results to the recomputed ones in one commit."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Nodes whose folder is lost when they are replaced. `test_contract.py` has their consumers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`status` and `consumer show` name the origins that results are waiting for."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

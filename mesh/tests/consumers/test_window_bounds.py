@@ -1,7 +1,5 @@
 """The result of a window has the start and the end of that window, wherever it is read."""
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Callable, Sequence

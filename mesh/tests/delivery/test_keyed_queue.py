@@ -1,7 +1,5 @@
 """`KeyedQueue` takes the same events as a scan of one list would."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

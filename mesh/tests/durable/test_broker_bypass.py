@@ -1,7 +1,5 @@
 """The only writer of a route reads it from its outbox, and downloads nothing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A connected node sends all its outboxes before it closes. An offline one closes at once."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Final

@@ -2,8 +2,6 @@
 and gets what it would have got one by one.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The group commit writes every row that its outputs have staged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Writers learn from the announced position which rows are confirmed."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """After a loss at the broker, the work of writers and voters follows what was lost, not what is stored."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

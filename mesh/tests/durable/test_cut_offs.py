@@ -1,7 +1,5 @@
 """Readers accept the entries of a former writer up to its cut-off, and no later ones."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Mapping

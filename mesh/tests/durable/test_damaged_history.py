@@ -1,7 +1,5 @@
 """`Node.history` has a gap for each frame that it rejects, wherever that is in the route."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator, Iterable
 from itertools import combinations

@@ -1,7 +1,5 @@
 """A writer counts from the moment at which it declares its route."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Durable routes while nothing fails: real server, real files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Durable routes when the broker, disks, voters and members fail or lie."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Foreign messages in the store: bursts of members, and what former owners send."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

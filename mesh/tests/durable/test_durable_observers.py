@@ -1,7 +1,5 @@
 """Observers and streams behind a reader of the store: they get every event."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The state machines of durable routes, against simple models."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -3,8 +3,6 @@
 Earlier events need REPLAY_READ.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

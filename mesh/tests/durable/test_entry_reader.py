@@ -1,7 +1,5 @@
 """`EntryReader` with a server that the test plays."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

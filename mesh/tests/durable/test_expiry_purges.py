@@ -1,7 +1,5 @@
 """Expiry and scrubbing make the broker read each message once, and do not delay the ledger."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Awaitable, Callable

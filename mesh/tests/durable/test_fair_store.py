@@ -1,7 +1,5 @@
 """No node can use up the space or the consumers that others need, or remove what they have stored."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Coroutine

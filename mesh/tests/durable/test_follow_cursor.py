@@ -1,7 +1,5 @@
 """The cursors of `Node.stream`."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A forged snapshot neither stops a reader, nor hides the events that are stored after it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

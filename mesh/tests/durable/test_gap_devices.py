@@ -1,7 +1,5 @@
 """The history of results lists the gap of a writer only for the devices whose results may lack its events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The gaps and the counts of a reader agree with the events that it lacks, through losses and crashes."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any, cast

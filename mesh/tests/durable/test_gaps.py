@@ -1,7 +1,5 @@
 """A reader finds every break in the events of a producer, and only the results that lack some are tainted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

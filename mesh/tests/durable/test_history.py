@@ -1,7 +1,5 @@
 """`Node.history` selects by event time, ends, and says what is missing."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

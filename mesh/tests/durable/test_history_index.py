@@ -1,7 +1,5 @@
 """Indexed queries return what a full scan does, and fetch little more than they return."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Iterable
 from typing import Any, TypeVar

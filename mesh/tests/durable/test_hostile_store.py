@@ -5,8 +5,6 @@ Nothing here is ours to prevent: whoever owns the server may keep frames, send t
 keeps. What has to hold is that readers take each frame once, lose none of the honest ones, and go on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

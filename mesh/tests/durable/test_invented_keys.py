@@ -1,7 +1,5 @@
 """A writer that names an invented or outdated key neither delays nor stops a reader."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 

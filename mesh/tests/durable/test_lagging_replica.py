@@ -1,7 +1,5 @@
 """A cluster places a consumer on any replica of the stream, even on one that lacks the newest messages."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Every reader of latest values has the one that was published last, whatever the order of the uploads."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

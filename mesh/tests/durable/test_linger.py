@@ -2,8 +2,6 @@
 for a moment on a busy route, and for the `linger` of a route.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

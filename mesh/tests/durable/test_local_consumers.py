@@ -1,7 +1,5 @@
 """A consumer of its own node's events reads them from the outboxes, and needs neither broker nor voter."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Coroutine

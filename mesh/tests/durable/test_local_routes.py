@@ -1,7 +1,5 @@
 """A route with `local=True` is stored and read on its node, and never sent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The rows of an outbox stay readable without a voter, and their keys and schemas are erased after them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator
 from typing import Any, cast

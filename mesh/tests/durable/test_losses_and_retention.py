@@ -1,7 +1,5 @@
 """The broker loses data of a route whose events expire."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Events that the voters have recorded and the store has lost are reported until they return."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 from unittest.mock import Mock

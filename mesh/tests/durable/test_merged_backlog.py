@@ -1,7 +1,5 @@
 """The backlog of a fleet and other routes comes from one consumer for each, in the order of the stream."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

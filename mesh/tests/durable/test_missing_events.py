@@ -2,8 +2,6 @@
 however often the producer restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

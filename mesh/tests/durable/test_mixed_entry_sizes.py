@@ -1,7 +1,5 @@
 """A reader catches up with few pull requests, also if an entry is much larger than those before it."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

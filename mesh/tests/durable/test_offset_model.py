@@ -1,7 +1,5 @@
 """Offsets agree with sets of event numbers, and a restarted reader gets exactly what it has not finished."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import product

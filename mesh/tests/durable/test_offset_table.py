@@ -1,7 +1,5 @@
 """An `OffsetTable` behaves as a dict, and knows all keys in which two of its versions differ."""
 
-from __future__ import annotations
-
 import random
 from itertools import product
 

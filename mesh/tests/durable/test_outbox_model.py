@@ -1,7 +1,5 @@
 """An outbox on a real store agrees with lists of rows, through sending, eviction, purges and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from itertools import accumulate

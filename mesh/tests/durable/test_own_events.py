@@ -1,7 +1,5 @@
 """A node that pipes a durable route on which it also publishes counts each of its events once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

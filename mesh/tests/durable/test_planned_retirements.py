@@ -1,7 +1,5 @@
 """A retirement leaves no gap after a recent clean stop, or after an operator's confirmation."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Server, voter and producer lose power together, and the server loses what it has not synced."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

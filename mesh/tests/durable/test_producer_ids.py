@@ -1,7 +1,5 @@
 """A reader accepts a producer id only from a signer that may use it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A producer that stamps its events reports its progress, so that the last windows of a route close."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Purged events stay purged, and a purge removes no event that the store did not have."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Open batches, paused acknowledgements and idle heartbeats weaken no guarantee."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

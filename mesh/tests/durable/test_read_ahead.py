@@ -1,7 +1,5 @@
 """A reader that opens frames ahead returns the same as one that checks each frame alone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -2,8 +2,6 @@
 and costs the voters a bounded amount of memory and work.
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from typing import Any

@@ -2,8 +2,6 @@
 and sends when the mesh is back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """A query that has more outages than it lists merges them, and omits none."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from hypothesis import example, given

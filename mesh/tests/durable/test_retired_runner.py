@@ -1,7 +1,5 @@
 """What a node that may run a consumer with failover has stored ends with its retirement, or with a rewind."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from itertools import count

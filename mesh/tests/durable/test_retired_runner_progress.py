@@ -1,7 +1,5 @@
 """What a retired node has stated in the name of a consumer with failover holds back and taints no result."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

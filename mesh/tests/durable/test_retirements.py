@@ -1,7 +1,5 @@
 """The voters store the end of a retired node's origins, and nobody else can."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

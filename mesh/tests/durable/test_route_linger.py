@@ -1,7 +1,5 @@
 """Routes with a `linger`: their events share frames."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from typing import Any

@@ -1,7 +1,5 @@
 """The voters keep the description of every schema that stored events use."""
 
-from __future__ import annotations
-
 from dataclasses import make_dataclass
 from typing import Any
 

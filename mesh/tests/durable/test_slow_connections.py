@@ -2,8 +2,6 @@
 and the node keeps its voter and its server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

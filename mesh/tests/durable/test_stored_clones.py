@@ -1,7 +1,5 @@
 """A copy of a node that an operator has refused stores nothing, and the one that goes on loses nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh.tests.support.node_parts import parts_of

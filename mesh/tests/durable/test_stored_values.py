@@ -2,8 +2,6 @@
 such as the outputs of pipelines.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from typing import Any

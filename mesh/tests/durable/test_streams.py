@@ -1,7 +1,5 @@
 """The rules give routes a stream of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

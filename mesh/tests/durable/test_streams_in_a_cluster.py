@@ -1,7 +1,5 @@
 """Two fleets in two streams, on a real cluster of three servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

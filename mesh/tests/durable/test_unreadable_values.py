@@ -1,7 +1,5 @@
 """A stored value that a reader cannot read is counted, and the reader continues."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A writer states its origins, its clock, its backlog and its gaps."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

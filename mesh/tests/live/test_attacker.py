@@ -5,8 +5,6 @@ in a random order that a seed replays. Nothing is read, nothing accepted, everyt
 traffic arrives whole.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random
@@ -260,7 +258,7 @@ class Attacker:
                 try:
                     self.opener.open_events(form, address, one.data)  # type: ignore[arg-type]
                     opened += 1
-                except (FrameRejected, KeyMissing):
+                except FrameRejected, KeyMissing:
                     pass
         return opened
 

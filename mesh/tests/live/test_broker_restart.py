@@ -1,7 +1,5 @@
 """A broker that is killed and started again loses no event that fits in the buffers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

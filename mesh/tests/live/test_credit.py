@@ -2,8 +2,6 @@
 never more than a window on the way, and never stuck.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

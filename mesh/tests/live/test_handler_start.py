@@ -1,7 +1,5 @@
 """A handler gets the values from before its start only on a route with `latest=True`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -2,8 +2,6 @@
 it reads ciphertext, and what it sends is refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

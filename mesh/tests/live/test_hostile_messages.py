@@ -3,8 +3,6 @@
 Every one is counted, and frames go on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Iterable

@@ -1,7 +1,5 @@
 """Events larger than the broker's messages: in chunks, sealed like everything, over a real server."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

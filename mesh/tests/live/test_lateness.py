@@ -1,7 +1,5 @@
 """A slow reader of large frames skips old ones, so that little waits for it at the broker."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold_mesh.live.load_shedder import LoadShedder

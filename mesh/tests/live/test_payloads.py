@@ -1,7 +1,5 @@
 """Lazy payloads between nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import filecmp
 import os

@@ -1,7 +1,5 @@
 """Rates and latencies of incoming routes, and values in a few characters."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.core import Graph, Schema, route

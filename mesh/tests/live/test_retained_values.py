@@ -1,7 +1,5 @@
 """A reader that comes late: first the newest value of every key, then what is published."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

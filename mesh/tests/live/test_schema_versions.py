@@ -2,8 +2,6 @@
 the rest refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A route that two nodes share and read: each sends its own events, and nobody sends back what it read."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

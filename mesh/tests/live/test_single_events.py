@@ -1,7 +1,5 @@
 """When the frames of a shared route leave."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

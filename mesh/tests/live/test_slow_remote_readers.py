@@ -1,7 +1,5 @@
 """Credit over the wire: a slow reader on another node holds the producer's bridge up, and nothing is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

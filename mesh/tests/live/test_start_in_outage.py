@@ -1,7 +1,5 @@
 """A bridge that starts while its node is disconnected works once the connection is back."""
 
-from __future__ import annotations
-
 import pytest
 
 import meshfold as mf

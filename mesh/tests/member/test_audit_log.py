@@ -1,7 +1,5 @@
 """Who asked for what, allowed or refused, why and under which grant; and lives of a node in their order."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import shutil

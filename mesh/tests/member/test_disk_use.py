@@ -1,7 +1,5 @@
 """What a node writes to its disk, where, and how often; and whose folder it is."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -2,8 +2,6 @@
 repeats and forges everything achieves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -6,8 +6,6 @@ It may keep a node out: it can always cut the wire. It must never get an identit
 pass for the mesh, nor bind the token to anything but the node that holds it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable
@@ -68,7 +66,7 @@ class OwnedWire:
         assert self._mesh.join_server is not None
         try:
             answer = await self._mesh.join_server.answer(data)
-        except (FrameRejected, ConfigError):
+        except FrameRejected, ConfigError:
             return None
         self.answers.append(answer)
         return answer
@@ -182,7 +180,7 @@ async def test_a_broker_that_owns_the_wire_cannot_join_nor_pass_for_the_mesh(
     joined: MemberFolder | None = None
     try:
         joined = await join_over(wire, token, tmp_path / "victim", retry_s=0.0, ask_s=0.0)
-    except (ConfigError, TransportTimeout):
+    except ConfigError, TransportTimeout:
         # It may keep the node out, and no more than that.
         pass
     # What it has recorded is worth nothing afterwards, either.

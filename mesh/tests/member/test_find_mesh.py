@@ -1,7 +1,5 @@
 """Which mesh a command means where several run on one machine."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Routes keep working without a voter for the grace period, also after their nodes restart."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -2,8 +2,6 @@
 HG19 to HG25).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

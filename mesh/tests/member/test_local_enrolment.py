@@ -1,7 +1,5 @@
 """Nodes that enrol beside the authority."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The signed member list and its changes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """An unchanged policy is only confirmed, and a hostile broker gains nothing by that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """No node gets the routes of the mesh itself by its name."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.core import Action

@@ -1,7 +1,5 @@
 """A secrecy below `sealed` needs a rule, at the writer and at the reader."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Settings: what is read from where, and how bad input is named (HOSTILE rows HL)."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

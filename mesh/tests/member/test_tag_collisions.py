@@ -1,7 +1,5 @@
 """Two keys with one tag. Finding them takes 2^32 tries, so these tests make the hash collide."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

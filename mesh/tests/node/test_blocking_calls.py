@@ -1,7 +1,5 @@
 """A call that would block an event loop says what to write instead, and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Old and new programs in one mesh, with each schema change in docs/reference/compatibility.md."""
 
-from __future__ import annotations
-
 from dataclasses import field, make_dataclass
 from typing import Any, NamedTuple
 

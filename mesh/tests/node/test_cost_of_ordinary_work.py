@@ -1,7 +1,5 @@
 """What an idle device, an event, a reading and a call cost. Counts are used, so speed does not matter."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

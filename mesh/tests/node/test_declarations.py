@@ -1,7 +1,5 @@
 """The voters keep one declaration of each route, which readers and second writers cannot change."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

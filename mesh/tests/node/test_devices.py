@@ -1,7 +1,5 @@
 """The state of a device on other nodes, and what a failing, slow or restarted device does."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

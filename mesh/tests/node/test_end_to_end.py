@@ -1,7 +1,5 @@
 """Two nodes and a real server: what a user of the mesh sees."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

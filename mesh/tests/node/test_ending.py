@@ -1,7 +1,5 @@
 """How the block of a node ends decides what the voters hear, and its end always releases everything."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

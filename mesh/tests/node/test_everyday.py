@@ -2,8 +2,6 @@
 and declarations work before a node is entered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from dataclasses import dataclass

@@ -2,8 +2,6 @@
 and its end leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

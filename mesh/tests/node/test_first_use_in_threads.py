@@ -3,8 +3,6 @@
 That may be in the caller's thread and in the node's own at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from operator import attrgetter

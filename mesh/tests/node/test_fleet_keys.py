@@ -1,7 +1,5 @@
 """A reader of a fleet keeps the tags of each gateway apart: in state, partitions, results and queries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A route with placeholders has the events of all that match it, from their first one, in a closed mesh."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

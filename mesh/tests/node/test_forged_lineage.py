@@ -1,7 +1,5 @@
 """`why` does not present as fact what a node says about the events of others."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

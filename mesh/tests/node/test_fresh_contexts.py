@@ -1,7 +1,5 @@
 """A call of application code does not see the context variables that an earlier call has set."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The graph's queries over the mesh: the same commands and rows, filtered by the sender's grants."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

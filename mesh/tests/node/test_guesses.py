@@ -1,7 +1,5 @@
 """What a user of pandas or of another library tries first fails with an error that names the right way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Mistakes that bring no events, and no error either, get a warning."""
 
-from __future__ import annotations
-
 import pytest
 
 import meshfold as mf

@@ -1,7 +1,5 @@
 """What application code publishes on a node inherits the taints, labels and correlation id of its inputs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`Node.pipeline` on live inputs, and what happens when a declaration is repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

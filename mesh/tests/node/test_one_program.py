@@ -1,7 +1,5 @@
 """One program uses all of the everyday API together, in two replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

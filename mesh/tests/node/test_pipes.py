@@ -1,7 +1,5 @@
 """What the pipelines of `Node.pipe` do when their node restarts, or is cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

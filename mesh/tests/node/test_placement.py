@@ -1,7 +1,5 @@
 """Networks whose actors run on two nodes of a real mesh."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

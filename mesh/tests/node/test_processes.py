@@ -2,8 +2,6 @@
 a server that comes later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

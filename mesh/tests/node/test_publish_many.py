@@ -1,7 +1,5 @@
 """`Node.publish_many` stores any number of values, with the guarantees of `publish`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """An analyst needs no declaration of a route, and writes a time as an age."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """`Node.open(replicas=True)`: several processes under one name."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

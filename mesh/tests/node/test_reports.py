@@ -1,7 +1,5 @@
 """No answer of a node grows with the number of its routes, or with the size of a value."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """A route alone declares how it is stored, and nodes that disagree about that have a problem."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

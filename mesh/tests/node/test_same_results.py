@@ -3,8 +3,6 @@
 A *case* is a function with its input and its results. A *place* runs any case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A node stops in two phases: its application code finishes first, with a working node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """What lets any node serve a client: `append`, cursors, fetched jobs and tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

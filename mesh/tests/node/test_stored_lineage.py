@@ -1,7 +1,5 @@
 """`why` follows causes through the store, and says why one is missing."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

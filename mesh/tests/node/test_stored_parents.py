@@ -1,7 +1,5 @@
 """The stored output of a consumer has stored inputs as its parents, so `why` needs only the store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Where streams start by default, when they stop skipping earlier events, and which cursors they accept."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

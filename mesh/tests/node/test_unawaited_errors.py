@@ -1,7 +1,5 @@
 """An error that nobody waits for is logged, at the latest when the node closes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import make_dataclass
 

@@ -1,7 +1,5 @@
 """`status` warns of a consumer whose input no node, rule or link declares."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A node runs in a uvloop event loop, which uvicorn selects whenever it is installed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

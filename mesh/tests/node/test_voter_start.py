@@ -1,7 +1,5 @@
 """A voter waits for a server that stops answering in the middle of its start."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.testing import SimulatedMesh

@@ -1,7 +1,5 @@
 """A member that was not retired comes back by itself, whatever has ended while it was away."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

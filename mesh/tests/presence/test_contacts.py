@@ -1,7 +1,5 @@
 """Who hears of whom: heartbeats go to the voters, and between a route's owner and those who use it."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Heartbeats that carry only changes say the same as whole ones, also when some are lost or forged."""
 
-from __future__ import annotations
-
 import contextlib
 from unittest import mock
 

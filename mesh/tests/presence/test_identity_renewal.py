@@ -1,7 +1,5 @@
 """Identities are renewed before they end, the voters' too, while the nodes run; a retired node's never is."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

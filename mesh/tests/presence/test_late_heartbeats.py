@@ -1,7 +1,5 @@
 """Heartbeats that arrive after their sender has restarted."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh.tests.support.node_parts import parts_of

@@ -1,7 +1,5 @@
 """A device that only writes durable routes reports rarely, and nobody queries it while it is healthy."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

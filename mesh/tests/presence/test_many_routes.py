@@ -2,8 +2,6 @@
 and routes on which nothing happens cost nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections import Counter

@@ -1,7 +1,5 @@
 """A node whose role has `offline_max` reports rarely, and may be offline for that long."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """What a member logs when the voters go and come: one line each."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh.tests.support.node_parts import parts_of

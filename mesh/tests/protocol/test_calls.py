@@ -1,7 +1,5 @@
 """Rules that hold for every declared call."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

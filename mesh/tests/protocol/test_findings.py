@@ -1,7 +1,5 @@
 """Which problems follow from which reports."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

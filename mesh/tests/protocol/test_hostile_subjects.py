@@ -1,7 +1,5 @@
 """Hostile subjects at our own parser: row HW36, and what a subject may never say."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """An error arrives at the node that asked as it was raised, unless its sender lies."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The product and the second decoder agree on the vectors of stored frames, progress reports and links."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The declaration of a call decides who reaches its handler, and every record has a payer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

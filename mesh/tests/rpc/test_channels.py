@@ -2,8 +2,6 @@
 rotation, restarts, and a broker that shows a request twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

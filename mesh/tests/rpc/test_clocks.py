@@ -2,8 +2,6 @@
 and that nothing of it stays.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 

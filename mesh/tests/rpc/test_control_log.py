@@ -2,8 +2,6 @@
 never applied twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

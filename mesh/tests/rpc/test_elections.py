@@ -2,8 +2,6 @@
 holders that are killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

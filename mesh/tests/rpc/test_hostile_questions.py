@@ -1,7 +1,5 @@
 """Questions that are made to do harm: to whoever is asked, or by its mouth to others."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

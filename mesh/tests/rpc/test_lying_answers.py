@@ -2,8 +2,6 @@
 and speaks neither for others nor of their routes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any

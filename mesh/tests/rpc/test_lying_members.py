@@ -2,8 +2,6 @@
 nor that a command was carried out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

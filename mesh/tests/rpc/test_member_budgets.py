@@ -1,7 +1,5 @@
 """A member that exceeds a budget is the only one that is slowed or rejected, and `status` names it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import patch

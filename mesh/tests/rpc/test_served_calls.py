@@ -1,7 +1,5 @@
 """`Node.serve` and `Node.call`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Whom a member asks while a voter is dead, slow, or knows less than the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Writing on another node: who may, in which order, what is answered, and what an attacker gets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A node has the permissions of its roles as soon as it has started."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

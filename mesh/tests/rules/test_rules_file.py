@@ -1,7 +1,5 @@
 """What a `rules.toml` allows, and how a wrong one is refused."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.consensus import election_address

@@ -1,7 +1,5 @@
 """The voters keep every node's grants equal to the rules, and a node can do nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A copy has the declaration of its route, and `link verify` reports what the store still has of it."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

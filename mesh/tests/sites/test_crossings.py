@@ -2,8 +2,6 @@
 calls, write requests, payloads, revocations and spans.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

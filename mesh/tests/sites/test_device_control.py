@@ -1,7 +1,5 @@
 """A panel at one site controls a device at another, under closed rules."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -2,8 +2,6 @@
 and what `status` says.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -4,8 +4,6 @@ Only the edges that have their turn run, which keeps it cheap. Keys are rotated 
 now and then by a command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -3,8 +3,6 @@
 The oracle is the order of publishing: each event is in the store before the next one is published.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

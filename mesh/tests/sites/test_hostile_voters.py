@@ -1,7 +1,5 @@
 """A site whose voters sign anything harms neither the readers nor the voters of the receiving site."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A link journal agrees with dictionaries of bundles, and a crash returns it to its last commit."""
 
-from __future__ import annotations
-
 import pickle
 import sqlite3
 import zlib

@@ -2,8 +2,6 @@
 what can be read.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The protocol of links on a simulated path."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The procedures of "When a site is lost" in docs/operate/sites.md."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`MirrorContents` and `ReplacementFinder`, compared with lists of all entries."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

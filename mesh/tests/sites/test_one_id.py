@@ -1,7 +1,5 @@
 """An event has the same id and span at every site, and no site can use the ids of another."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

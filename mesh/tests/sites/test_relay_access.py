@@ -1,7 +1,5 @@
 """The ways to a relay: WebSocket, an HTTP proxy, logins and a private CA. The relays are real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

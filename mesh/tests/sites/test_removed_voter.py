@@ -1,7 +1,5 @@
 """Nothing in the folder of a removed voter leads to a link key or a token that is made after its removal."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Links under attack by members, by the other site, and by the server between them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """No site, and no other client of the relay, can use up what the honest sites need."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The ends of origins, and the gaps that no later frame reveals, cross a link."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

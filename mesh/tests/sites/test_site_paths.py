@@ -1,7 +1,5 @@
 """Links over other paths and machines than the usual ones, and under attack."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A rewind at one site supersedes the earlier results at the linked sites, and at no other route."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

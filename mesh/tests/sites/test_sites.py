@@ -1,7 +1,5 @@
 """Links between real meshes, each with its own server, over a real relay."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

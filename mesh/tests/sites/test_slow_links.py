@@ -1,7 +1,5 @@
 """Links on lines that are slow, metered or down, in simulated time."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Months and years that pass in a simulated mesh while everything is switched off."""
 
-from __future__ import annotations
-
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 

@@ -1,7 +1,5 @@
 """A route, and a check that its events arrive."""
 
-from __future__ import annotations
-
 from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.mesh import Node

@@ -1,7 +1,5 @@
 """Two brokers with the same accounts and limits: a real nats-server and the simulated one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 A kind with a state counts its events before it calls the function, and publishes `count * BASE + number`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

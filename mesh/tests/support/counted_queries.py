@@ -1,7 +1,5 @@
 """Counts what nodes ask the voters."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Generator

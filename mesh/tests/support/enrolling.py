@@ -1,7 +1,5 @@
 """A mesh that lets nodes in, on a simulated broker and a clock that tests move."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Grants that end when a test says so."""
 
-from __future__ import annotations
-
 from mesh.tests.support.node_parts import control_of
 from mesh.tests.support.waiting import until
 from meshfold.mesh import Node

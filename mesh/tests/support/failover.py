@@ -1,7 +1,5 @@
 """Helpers for tests of consumers that fail over."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from meshfold.core import Event, Route

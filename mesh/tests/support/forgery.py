@@ -1,7 +1,5 @@
 """What a modified node can store on a route that it may publish on."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The imports are most of the CPU time of a short command. Start a new interpreter
 the process itself: its start, its signals or its standard streams.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

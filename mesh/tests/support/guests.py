@@ -1,7 +1,5 @@
 """Members that join a running mesh with the permissions that a test gives them."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

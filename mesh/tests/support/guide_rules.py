@@ -1,7 +1,5 @@
 """The rules that a page of the manual shows."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The report of a node that is well, and rows for other reports."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

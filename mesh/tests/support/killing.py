@@ -1,7 +1,5 @@
 """Ends a node in this process as a kill would."""
 
-from __future__ import annotations
-
 from mesh.tests.support.node_parts import parts_of
 from meshfold_mesh.node import Node
 

@@ -1,7 +1,5 @@
 """A fleet that publishes once a minute, through `status`, a retirement, a key rotation and a lost leader."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ voters and the readers get the same kinds of queries, heartbeats and entries as 
 timers, has no disk, does not join with a token, and shares a graph with the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

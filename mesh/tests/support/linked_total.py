@@ -1,7 +1,5 @@
 """A total at a centre whose causes are a window and its readings at an edge."""
 
-from __future__ import annotations
-
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 

@@ -1,7 +1,5 @@
 """What the tests of links share: a simulated path between two endpoints, and real meshes around a relay."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

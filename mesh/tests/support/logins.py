@@ -1,7 +1,5 @@
 """Members that join with a token, and plain clients with their logins."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

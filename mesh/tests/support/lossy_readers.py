@@ -1,7 +1,5 @@
 """Lets all readers miss some frames, without the broker or the voters noticing."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Generator
 from typing import Any

@@ -1,7 +1,5 @@
 """A member that lies: a real node with its own keys, whose heartbeats and answers say what a test wants."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Run it after a change of a format: `python -m mesh.tests.support.make_vectors`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

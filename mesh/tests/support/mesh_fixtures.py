@@ -4,8 +4,6 @@ Its broker and its time are simulated. A test with the marker `real_server` gets
 wall clock instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

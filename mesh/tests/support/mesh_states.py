@@ -1,7 +1,5 @@
 """What `meshfold status --checks` has found, for tests of single checks."""
 
-from __future__ import annotations
-
 from meshfold.core.errors import TransportTimeout
 from meshfold_ops.cli.mesh_checks import MeshState
 from meshfold_ops.cli.store_check import StoreState

@@ -3,8 +3,6 @@
 They use one simulated machine without a mesh, so waiting takes no time, and a deadlock fails at once.
 """
 
-from __future__ import annotations
-
 import operator
 from abc import ABC, abstractmethod
 from asyncio import Future

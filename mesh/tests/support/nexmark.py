@@ -2,8 +2,6 @@
 which decides what is right.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The one way in which tests reach the inside of a running node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 

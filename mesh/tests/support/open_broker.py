@@ -1,7 +1,5 @@
 """A client of the broker that may do everything."""
 
-from __future__ import annotations
-
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshfold_mesh.member.enrolment import AuthorityFolder

@@ -1,7 +1,5 @@
 """An OTLP/HTTP receiver in this process: keeps what it was sent, and waits for what a test wants to see."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """For the tests of consumers that read the events of their own node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Rules for simulated tests that are not about permissions."""
 
-from __future__ import annotations
-
 from meshfold.testing import SimulatedMesh
 
 

@@ -1,7 +1,5 @@
 """A NATS server that knows nothing of a mesh, and certificates for it."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ipaddress
@@ -36,7 +34,7 @@ class PlainServer:
             assert self.process.poll() is None
             try:
                 return int(json.loads(self._ports.read_text())[of][0].rpartition(":")[2])
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 await asyncio.sleep(0)
 
     def stop(self) -> None:

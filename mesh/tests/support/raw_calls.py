@@ -1,7 +1,5 @@
 """Calls whose messages are any JSON object, for tests that send or answer what no declared call would."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_mesh.protocol.access import Access

@@ -1,7 +1,5 @@
 """Compares what the leading voter has counted with the messages of the simulated broker."""
 
-from __future__ import annotations
-
 import base64
 import re
 import struct

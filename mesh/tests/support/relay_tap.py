@@ -1,7 +1,5 @@
 """`RelayTap`: a client of the simulated relay that has no key, and records and sends anything."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

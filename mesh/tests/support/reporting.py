@@ -1,7 +1,5 @@
 """What a running node says is wrong with it."""
 
-from __future__ import annotations
-
 from meshfold.mesh import Node
 from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import ProblemKind

@@ -1,7 +1,5 @@
 """Routes, signed grants and counts for the tests of keys and grants."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

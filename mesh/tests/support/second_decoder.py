@@ -3,8 +3,6 @@
 It follows docs/reference/wire.md, and uses no code of the product. It reads the vectors in mesh/vectors.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import struct
@@ -215,7 +213,7 @@ def progress_report(case: Fields) -> Fields:
         epoch = cursor.uint(65_535)
         items = [cursor.item() for _ in range(cursor.uint(65_535))]
         cursor.end()
-    except (Refused, UnicodeDecodeError):
+    except Refused, UnicodeDecodeError:
         raise Refused("batch") from None
     need(sum(item[0] == ALL_SOURCES and item[2] == "gap" for item in items) <= 64, "batch")
     need(all(item[4] == 15 for item in items if item[2] == "outage"), "batch")

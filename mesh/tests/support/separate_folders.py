@@ -3,8 +3,6 @@
 They run in the process of a test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Makes routes shreddable."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold.core import Route

@@ -1,7 +1,5 @@
 """A source, a reader and some workers in the simulation, for the tests of the pipeline `sums`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any

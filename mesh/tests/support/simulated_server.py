@@ -1,7 +1,5 @@
 """A `LocalMesh` in the simulation, for tests that enter their nodes themselves and look at their parts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, cast

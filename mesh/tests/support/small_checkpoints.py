@@ -1,7 +1,5 @@
 """Lowers the limits of steps and checkpoints, so that a small state behaves like a very large one."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator
 from unittest.mock import patch

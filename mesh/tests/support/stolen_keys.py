@@ -1,7 +1,5 @@
 """What a thief can do at the NATS server with the authority folder of a voter."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

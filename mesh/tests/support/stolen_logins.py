@@ -1,7 +1,5 @@
 """The logins that a thief of a voter and of the root key can sign."""
 
-from __future__ import annotations
-
 import os
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

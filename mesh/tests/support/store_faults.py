@@ -1,7 +1,5 @@
 """Looks at the stream of the store as a client of the broker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

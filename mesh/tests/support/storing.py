@@ -1,7 +1,5 @@
 """What the tests of durable routes share."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

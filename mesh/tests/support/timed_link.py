@@ -1,7 +1,5 @@
 """Two endpoints on a simulated line with a rate and a delay. Each is polled only when it asks for that."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable

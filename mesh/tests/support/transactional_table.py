@@ -1,7 +1,5 @@
 """A sink that keeps its rows and its offset in memory, and records what each commit makes visible."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Where `RouteUsage` has the fields of its record of format level 3."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 import msgspec

@@ -1,7 +1,5 @@
 """Voters of one mesh that run in the process of a test."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Waits in the process of a test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Publishes the updates of window results, as a pipeline does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import meshfold as mf

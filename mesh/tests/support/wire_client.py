@@ -1,7 +1,5 @@
 """A client that speaks the NATS protocol by hand, so that a test sees exactly what a broker sends."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -79,7 +77,7 @@ class WireClient:
                 if verb not in ("MSG", "HMSG"):
                     return line
                 body = (await self._reader.readexactly(int(words.pop()) + 2))[:-2]
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return CLOSED
         headers_size = int(words.pop()) if verb == "HMSG" else 0
         return Delivery(words[0], words[1], body[headers_size:], "".join(words[2:]), body[:headers_size])

@@ -1,7 +1,5 @@
 """The calls of JetStream for one stream, made by hand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mesh.tests.support.wire_client import WireClient

@@ -1,7 +1,5 @@
 """A lamp on one node, and another node that may write to it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

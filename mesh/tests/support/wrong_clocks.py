@@ -1,7 +1,5 @@
 """Nodes in the process of a test, each with a wall clock of its own that the test sets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

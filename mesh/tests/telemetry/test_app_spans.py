@@ -1,7 +1,5 @@
 """A request, its call, a handler and its retry are one trace."""
 
-from __future__ import annotations
-
 import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider

@@ -1,7 +1,5 @@
 """The spans of consumers, as the tracer provider of an application gets them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Prometheus evaluates each query of the dashboard on what the nodes of a mesh export during an incident."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Verdicts, metrics and the port that serves them, hostile requests included."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """The alerts for links, in Prometheus, on the metrics of a simulated link that goes through its faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

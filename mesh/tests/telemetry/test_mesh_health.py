@@ -1,7 +1,5 @@
 """The leading voter exports the problems of the whole mesh, and the lag of every consumer."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

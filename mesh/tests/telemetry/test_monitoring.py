@@ -1,7 +1,5 @@
 """The alerts and the dashboard speak of metrics and labels that a node really has."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

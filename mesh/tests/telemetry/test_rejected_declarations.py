@@ -1,7 +1,5 @@
 """A node is not ready while something that its program declares is rejected, so a rolling update stops."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Traces of a mesh as a receiver of OTLP sees them, and what the variables say."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

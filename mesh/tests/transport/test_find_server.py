@@ -1,7 +1,5 @@
 """The embedded broker prefers a suitable nats-server on PATH to that of the Python environment."""
 
-from __future__ import annotations
-
 import os
 import sysconfig
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The bytes of a connection become the same messages however the socket cuts them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -3,8 +3,6 @@
 A test that fails after an upgrade means that the fault is fixed: delete the workaround that names it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """Every loop that reconnects is fast at first, and then backs off to a few seconds, with jitter."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise

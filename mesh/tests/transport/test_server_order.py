@@ -1,7 +1,5 @@
 """A node connects to the server on its own machine first."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

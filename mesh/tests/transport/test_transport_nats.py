@@ -1,7 +1,5 @@
 """What only the NATS transport has to stand: hostile bytes, ending logins, foreign servers."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

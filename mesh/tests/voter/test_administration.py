@@ -2,8 +2,6 @@
 not the administration, not the work of others, not their traces.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The removal of a voter replaces the keys for the NATS server, and locks out nobody else."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import replace

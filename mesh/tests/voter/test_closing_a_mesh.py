@@ -1,7 +1,5 @@
 """Rules with `closed = true` close an open mesh."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a member has created outlasts its retirement, so the voters list it, end it or warn about it."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A stolen leader can raise the epochs only so far that a restore still repairs the mesh."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 so that whoever supervises it starts it anew.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

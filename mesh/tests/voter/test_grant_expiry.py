@@ -2,8 +2,6 @@
 and its logins and consumers end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

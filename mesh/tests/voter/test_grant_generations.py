@@ -1,7 +1,5 @@
 """A renewed grant replaces the old one everywhere, and a temporary one lasts as long as it was issued for."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -2,8 +2,6 @@
 and not for queries that overlap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a quiet member costs the leading voter, counted in lines of Python so that speed does not matter."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from types import FrameType

@@ -1,7 +1,5 @@
 """A majority of the voters renews the issuers, also after they have ended. Nobody else can."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The leader serves one member in each turn of its event loop, and sends only the keys that have changed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """When a key is due: by time and by volume, and what a rotation does to the counts."""
 
-from __future__ import annotations
-
 from meshfold_mesh.voter.policy.key_rotation import CAUSED_MS, DUE_MAX, INCARNATIONS_MAX, RotationPlan
 
 DAY_MS = 86_400_000

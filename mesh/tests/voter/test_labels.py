@@ -1,7 +1,5 @@
 """The native check accepts exactly the labels that writers create. Those are encoded in Python."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import string

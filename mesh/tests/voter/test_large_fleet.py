@@ -1,7 +1,5 @@
 """A fleet's total is right through a retirement, a key rotation and the loss of the leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh.tests.support.large_fleet import GRACE, RULES, VOTERS, run_fleet

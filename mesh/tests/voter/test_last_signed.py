@@ -1,7 +1,5 @@
 """What a voter signed is remembered over restarts, whichever byte of it is damaged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

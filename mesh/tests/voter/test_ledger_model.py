@@ -1,7 +1,5 @@
 """The ledger charges, cuts off and removes the messages that a model expects, also after a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import Counter

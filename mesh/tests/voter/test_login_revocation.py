@@ -2,8 +2,6 @@
 and what is no safe login is refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import dataclasses

@@ -2,8 +2,6 @@
 the server's permissions, and frames that are none of a voter's.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

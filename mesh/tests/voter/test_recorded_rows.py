@@ -1,7 +1,5 @@
 """Which rows count as lost after a new generation has begun."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

@@ -1,7 +1,5 @@
 """The only voter starts again after the damaged end of its log was discarded."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh.tests.support.node_parts import control_of, parts_of

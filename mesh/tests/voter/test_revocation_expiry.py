@@ -2,8 +2,6 @@
 the list stays short, and nothing comes back.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A thief has a voter with the root key. After a rotation it has nothing, and honest parties follow."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rotation, revocation and shredding, while events flow."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

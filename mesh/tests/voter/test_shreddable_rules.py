@@ -1,7 +1,5 @@
 """Only the rules make a route shreddable."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

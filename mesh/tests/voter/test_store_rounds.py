@@ -1,7 +1,5 @@
 """How often the leading voter saves, and what users see when it falls behind."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

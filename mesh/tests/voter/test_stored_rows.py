@@ -1,7 +1,5 @@
 """A writer is never told that the stream has a row which it lacks."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

@@ -1,7 +1,5 @@
 """The usage that format level 3 has stored is read into the parts of `RouteUsage`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from mesh.tests.support.usage_of_level_3 import FIELDS, TAG, understood_usage

@@ -1,7 +1,5 @@
 """Voters are added, removed, replaced and rebuilt, over a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

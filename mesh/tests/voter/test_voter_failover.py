@@ -1,7 +1,5 @@
 """The voter that leads is killed: another leads within seconds, and nothing that was promised is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -2,8 +2,6 @@
 renews and revokes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Three voters in one mesh: one log, the same keys, records that a majority signed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

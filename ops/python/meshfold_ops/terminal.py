@@ -1,7 +1,5 @@
 """A table that fits the terminal, for live views."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """The two programs of the alarm guide fail over, in an open mesh and under the rules of the guide."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`why` says what it left out, and tells a node that is silent from one that has forgotten."""
 
-from __future__ import annotations
-
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import TransportTimeout
 from meshfold_mesh.node.introspection.lineage_walk import ASKS_MAX, LineageWalk

@@ -1,7 +1,5 @@
 """What the commands say after a producer was killed, a request was refused, or a task has failed."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What `status --checks` says of the receiver of traces."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

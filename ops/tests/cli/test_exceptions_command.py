@@ -1,7 +1,5 @@
 """`meshfold status --exceptions` shows tracebacks, to those who may read every value."""
 
-from __future__ import annotations
-
 import pytest
 
 import meshfold as mf

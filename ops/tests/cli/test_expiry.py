@@ -1,7 +1,5 @@
 """`meshfold status --expiry` lists what ends, and `meshfold status` warns of what nobody renews."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

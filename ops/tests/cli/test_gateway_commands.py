@@ -1,7 +1,5 @@
 """`meshfold new gateway` writes one that can be checked, probed, run as the app of a node, and installed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The tutorial shows the generated gateway file, and its edits keep that file valid."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How people name what a grant is for."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.core import Action

@@ -1,7 +1,5 @@
 """`meshfold node health`: the exit code is the node's answer, whatever goes wrong on the way to it."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

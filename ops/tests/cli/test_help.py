@@ -1,7 +1,5 @@
 """`--help` fits on one screen and cuts off no sentence, and a wrong guess names the right command."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """`meshfold init`: where the broker's configuration goes, and that a refusal leaves nothing behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

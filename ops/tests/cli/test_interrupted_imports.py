@@ -1,7 +1,5 @@
 """Ctrl-C while a command only imports what it needs."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

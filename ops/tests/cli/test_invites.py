@@ -1,7 +1,5 @@
 """What `meshfold node invite` causes in a mesh that runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lineage is found by route, trace id and correlation id, and followed forwards."""
 
-from __future__ import annotations
-
 import pytest
 
 import meshfold as mf

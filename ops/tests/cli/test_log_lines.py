@@ -1,7 +1,5 @@
 """Text of other nodes in log lines."""
 
-from __future__ import annotations
-
 import io
 import logging
 import re

@@ -1,7 +1,5 @@
 """What `status --checks --monitor` learns from a real nats-server, and from a server that is not one."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

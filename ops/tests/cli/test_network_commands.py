@@ -1,7 +1,5 @@
 """`meshfold network` and `meshfold pack`, with the files of the manual."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A new project takes Meshfold from where the user has installed it, and not by name from an index."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from importlib.metadata import PathDistribution

@@ -1,7 +1,5 @@
 """Symbolic links in a folder that somebody sent make no command write or pack a file elsewhere."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What `status` calls a problem: each once, with its node, and only as long as it lasts."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`meshfold route publish` on durable routes, `meshfold call` and `meshfold token`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

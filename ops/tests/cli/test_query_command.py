@@ -1,7 +1,5 @@
 """What `meshfold node query` takes for the fields of a question, and how it prints an answer."""
 
-from __future__ import annotations
-
 import pytest
 
 from meshfold.core.errors import WiringError

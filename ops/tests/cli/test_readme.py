@@ -1,7 +1,5 @@
 """The program and the gateway file of the README run as it says."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

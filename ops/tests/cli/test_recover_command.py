@@ -1,7 +1,5 @@
 """A control log that is damaged: the commands say where, what that costs, and go on when told to."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

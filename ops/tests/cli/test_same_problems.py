@@ -1,7 +1,5 @@
 """The commands, the console and the health pages name the same problems."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands show a route that a leader and its standby both share."""
 
-from __future__ import annotations
-
 import pytest
 
 from mesh.tests.support.failover import worker

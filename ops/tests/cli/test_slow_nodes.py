@@ -1,7 +1,5 @@
 """The commands name a route that does not move, and an event loop that is late."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -2,8 +2,6 @@
 and what one drops inside its node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

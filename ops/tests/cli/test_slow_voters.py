@@ -1,7 +1,5 @@
 """What people are told while the voters answer too late."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A gateway whose routes are all local runs without a mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The views of `up`, `top` and `status` on small and large terminals."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

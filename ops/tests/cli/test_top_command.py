@@ -1,7 +1,5 @@
 """Rows of `meshfold route top`."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from mesh.tests.support.healthy_node import BRIDGE, FLOW

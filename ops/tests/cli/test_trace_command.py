@@ -1,7 +1,5 @@
 """What `meshfold why --spans` asks for, and how it draws a trace."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

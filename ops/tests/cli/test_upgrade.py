@@ -1,7 +1,5 @@
 """`meshfold upgrade`, with simulated nodes that announce a further level."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

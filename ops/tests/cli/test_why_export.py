@@ -1,7 +1,5 @@
 """`why --export` sends the causes of an event to an OTLP receiver."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer

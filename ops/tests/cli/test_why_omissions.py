@@ -1,7 +1,5 @@
 """`why` names the late events and the missing rows of a result, and nothing that belongs to another."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nothing is trusted because it is in the working directory: neither settings nor modules."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

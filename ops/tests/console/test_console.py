@@ -1,7 +1,5 @@
 """The server of the web console, with a real mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """The page of a consumer adds up its partitions, and has only what its viewer may see."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """What the console shows to developers: records, history, exceptions, dead letters and rules."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

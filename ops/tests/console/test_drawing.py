@@ -1,7 +1,5 @@
 """The boxes of a graph have the counts that follow from those of the engine, and no others."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

@@ -1,7 +1,5 @@
 """Every reader of latest values gives the same answer to the same questions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The diagram of a gateway has only the routes and the values that its viewer may read."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The console separates a site that may be offline from a node that is silent."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The parts of `up` that can be wrong without anybody noticing: tap, sampler, durations."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What makes a run of `meshfold up` a failure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The backups of a voter: when it writes them, which it keeps, and what a restore refuses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Every format on disk has a version. Another one is refused, and left as it is."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The requests of the controller, against a server with TLS that stands in for the Kubernetes API."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

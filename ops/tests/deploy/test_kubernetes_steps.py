@@ -3,8 +3,6 @@
 A dictionary stands in for the Secrets of the release.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from pathlib import Path

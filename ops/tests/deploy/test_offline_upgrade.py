@@ -1,7 +1,5 @@
 """`meshfold upgrade offline`, on the files that 0.4.0 has written."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """`meshfold store backup` and `restore` carry the events of a single NATS server over into a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

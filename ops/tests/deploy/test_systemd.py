@@ -1,7 +1,5 @@
 """What `meshfold node install` writes. `integration/test_handbook.py` also runs the units."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

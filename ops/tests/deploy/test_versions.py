@@ -1,7 +1,5 @@
 """The versions of Meshfold and of apps in `meshfold status`."""
 
-from __future__ import annotations
-
 import sys
 from importlib import metadata
 from types import ModuleType

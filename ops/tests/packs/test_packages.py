@@ -1,7 +1,5 @@
 """Installed packages with templates: their listing, their compatibility, and their use by rollouts."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

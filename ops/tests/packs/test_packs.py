@@ -1,7 +1,5 @@
 """Packs of both kinds: built, signed, loaded, used, and attacked."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """A client of the console's server, as a page is one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

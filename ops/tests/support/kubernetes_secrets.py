@@ -1,7 +1,5 @@
 """A dictionary that stands in for the Secrets of a namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

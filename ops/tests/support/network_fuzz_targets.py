@@ -4,8 +4,6 @@ Random bytes seldom pass a parser or a checksum. So an input that is refused als
 structure of a valid one.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import random

@@ -1,7 +1,5 @@
 """Folders from which tests build packs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import wasmtime

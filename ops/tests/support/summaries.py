@@ -1,7 +1,5 @@
 """The summary of a run of `meshfold up` that went well."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from mesh.tests.support.healthy_node import FLOW

@@ -3,8 +3,6 @@
 The key is derived from the node's identity key, so the node can read its data while it is offline.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from typing import Final

@@ -4,8 +4,6 @@ An `Authority` has two keys: one signs identities and the other signs grants. Bo
 mesh runs, an `Issuer` signs on their behalf.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -5,8 +5,6 @@ root. A voter encrypts a backup to that key with HPKE and signs the result with 
 has certified that issuer, the root key is enough to both verify and decrypt a backup.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

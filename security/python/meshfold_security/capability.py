@@ -5,8 +5,6 @@ address. The token `*` matches any single token. There are no other wildcards an
 checking whether one pattern covers another is always possible and cheap.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The size of the largest mesh. Every table or cache with an entry for each member or route follows it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("MESH_MEMBERS_MAX", "MESH_ROUTES_MAX")

@@ -11,8 +11,6 @@ could not be enforced. Each caveat is encoded as its kind (1 byte), its length (
 Caveats are sorted by kind and each kind occurs at most once, so a set of caveats has exactly one encoding.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from enum import IntEnum

@@ -14,8 +14,6 @@ the channel on the sender's monotonic clock. It lets the recipient reject a requ
 delayed, even if the two wall clocks disagree.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

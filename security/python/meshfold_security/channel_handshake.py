@@ -9,8 +9,6 @@ its response, so a channel costs no round trip. With sizes in bytes:
     message 2: the payload is: responder's incarnation 8 | cipher suite of the channel 1
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

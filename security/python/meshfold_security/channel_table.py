@@ -11,8 +11,6 @@ longer knows. A request that is younger than that was therefore not executed, an
 prevents a broker from having a request executed twice by delivering it to two incarnations.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.bounded_dict import BoundedDict

@@ -13,8 +13,6 @@ Invariants:
 - A rejected chunk changes no state.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections import OrderedDict

@@ -3,8 +3,6 @@
 `Reader` checks every length, so a truncated or oversized record raises `FrameRejected` and nothing else.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -5,8 +5,6 @@ declares, and ignores `max_output_size` in that case. To stop decompression bomb
 declared size first. The output can never exceed it.
 """
 
-from __future__ import annotations
-
 import threading
 from functools import cache
 from typing import Final

@@ -4,8 +4,6 @@ A secret is only ever the input of HKDF-SHA256, without a salt and with a label 
 protocol, or in the combination of two, therefore does not expose the key of another.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final, Self
 

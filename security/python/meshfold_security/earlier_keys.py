@@ -9,8 +9,6 @@ A `HeldPermission` records since when a node has continuously held one class of 
   began before that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from typing import NamedTuple

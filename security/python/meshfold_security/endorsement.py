@@ -7,8 +7,6 @@ the mesh itself created the card. Its layout, with sizes in bytes:
     | the root chain, if the root keys were replaced
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_security.issuer import CERTIFICATE_BYTES, Issuer, IssuerCertificate

@@ -13,8 +13,6 @@ Invariants:
 - The total size of the recorded rotations is bounded.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

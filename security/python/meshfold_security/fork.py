@@ -4,8 +4,6 @@ Two processes with the same subkey and the same counter would reuse a nonce, so 
 encrypt with its parent's keys. The keys are erased in the child, which has to open its own node.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from abc import ABC, abstractmethod

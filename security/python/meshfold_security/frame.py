@@ -3,8 +3,6 @@
 docs/reference/wire.md specifies the layout. The header is not encrypted, but it is authenticated.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

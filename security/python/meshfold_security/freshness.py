@@ -5,8 +5,6 @@ sender retries with that nonce, which proves that the request is newer than the 
 delayed request is rejected.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -9,8 +9,6 @@ a link and of a capability, with sizes in bytes:
     cap:  actions 2 | pattern (length byte) | caveats_len 1 | caveats
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

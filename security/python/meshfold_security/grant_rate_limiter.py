@@ -5,8 +5,6 @@ and a bucket holds at most one second's worth of tokens. A frame that exceeds an
 and consumes no tokens.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.bounded_dict import BoundedDict

@@ -10,8 +10,6 @@ Invariants:
   policy or an issuer's expiry changes, and each entry expires with its grant.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ reverse order. Any peer can verify a value with a single hash, but only the node
 "Password Authentication with Insecure Communication", 1981).
 """
 
-from __future__ import annotations
-
 import os
 from hashlib import sha256
 from typing import Final

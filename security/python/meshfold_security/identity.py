@@ -8,8 +8,6 @@ issuer. Its layout, with sizes in bytes:
     | roles (each as name) | issuer_pub 32 | signature 64
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import time

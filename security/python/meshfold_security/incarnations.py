@@ -19,8 +19,6 @@ incarnation replaces the other one. If the replaced incarnation or one of its su
 treated as clones. A voter is never restored this way, because it would have lost its votes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import OrderedDict
 from dataclasses import dataclass

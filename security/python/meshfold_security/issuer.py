@@ -11,8 +11,6 @@ that issuer. The delegation has no expiry of its own. The certificate sets the i
 period, and the voters extend it (`meshfold_security.issuer_validity`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Iterable

@@ -11,8 +11,6 @@ The layout of a confirmation (VC1), with sizes in bytes:
     | signature 64
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass

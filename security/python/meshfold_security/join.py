@@ -18,8 +18,6 @@ The result is not a Noise payload, because a document can exceed 64 KiB. An issu
 token sends `UNKNOWN_TOKEN_RESPONSE`, which cannot be authenticated.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os
@@ -127,7 +125,7 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
                 raise ValueError
             if any(len(name.encode()) > 255 for name in (token.mesh, token.name, *token.roles)):
                 raise ValueError
-        except (ValueError, msgspec.MsgspecError):
+        except ValueError, msgspec.MsgspecError:
             raise ConfigError(
                 "the value is not a join token, or it is incomplete",
                 fix=f"copy the whole token: one word that begins with {PREFIX}",

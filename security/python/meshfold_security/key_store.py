@@ -8,8 +8,6 @@ that is stored in a separate file, so overwriting those 32 bytes makes the route
 Shredding does not reach earlier copies of the disk (docs/concepts/security.md).
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -13,8 +13,6 @@ therefore needs only one key packet, however many routes there are. A pattern th
 above its last token, so the node receives only the keys of the routes that it requests by name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import struct

@@ -11,8 +11,6 @@ Invariants:
 - The cache of derived keys is bounded.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Mapping
 from itertools import pairwise

@@ -9,8 +9,6 @@ A node has four keys, and each has a single purpose:
   key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

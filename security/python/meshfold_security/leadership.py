@@ -7,8 +7,6 @@ use it. The layouts, with sizes in bytes:
     signed data: "MF1 leader" NUL cluster 16 | tag of the leader 8 | number u64 | election name
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final

@@ -11,8 +11,6 @@ directly or through the links.
 # The methods that return unverified content are private to this module.
 # pyright: reportPrivateUsage=false
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Cheap checks run first, so that invalid input costs little. Replay windows and o
 every check has passed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections import Counter, OrderedDict

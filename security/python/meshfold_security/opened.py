@@ -1,7 +1,5 @@
 """`Opened`: the content of a valid frame."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from meshfold_security.frame import Header

@@ -11,8 +11,6 @@ Invariants:
 - A key of a shredded epoch is neither used nor saved.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from typing import Final

@@ -3,8 +3,6 @@
 A pack's signature is Ed25519 over "MP1 pack", a NUL byte, and the SHA-256 of `pack.json`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

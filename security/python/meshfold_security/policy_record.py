@@ -18,8 +18,6 @@ rejected. `level` is the mesh's format level. Every release must be able to pars
 is too old for its mesh.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Iterable, Mapping

@@ -8,8 +8,6 @@ Invariants:
   signature on a record with a very high epoch could make the node reject all valid policies.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -5,8 +5,6 @@ passed every check, its keys are cached together with the remaining header field
 fields needs no key or epoch lookup. Its signature and authentication tags are still verified.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from hashlib import sha256

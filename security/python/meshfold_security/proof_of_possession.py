@@ -9,8 +9,6 @@ A proof is valid for one request to one verifier. It cannot be replayed, because
 challenge and accepts it only once.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections import OrderedDict

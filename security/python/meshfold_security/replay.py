@@ -9,8 +9,6 @@ not below the one that its producer reports in a new heartbeat. That heartbeat m
 incarnation, so a broker cannot replay frames that it recorded before the crash.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections import OrderedDict

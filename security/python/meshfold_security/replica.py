@@ -3,8 +3,6 @@
 Without this proof, a member could register another node's keys as its own replica.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from meshfold_security.keys import NodeKeys, verify

@@ -12,8 +12,6 @@ Invariants:
   random generation and counter.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

@@ -6,8 +6,6 @@ former producer could keep signing frames that the other site accepts. The layou
     statement (MessagePack) | signature 64
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Final, NamedTuple
 

@@ -13,8 +13,6 @@ The first record is signed by its own identity root. A signature is over "RC1 ro
 bytes of the chain before that signature.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final, NamedTuple
 

@@ -10,8 +10,6 @@ Invariants:
 - A forked child process cannot encrypt anything.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from typing import Any, Final, Literal, TypedDict

@@ -4,8 +4,6 @@ A rule that has been removed stays in the policy, with the policy epoch at which
 the policy epoch of its writer, so what was stored under the rule remains readable, without comparing clocks.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final, NamedTuple

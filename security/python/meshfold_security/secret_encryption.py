@@ -10,8 +10,6 @@ The fields before the nonce are associated data. A key is derived from a passphr
 random bytes, from which the key is derived with HKDF-SHA256.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -6,8 +6,6 @@ signing vouchers. The layout, with sizes in bytes:
     voucher key 32 | signature 64 by the issuer of a listed voter, over the other two parts | voter list
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final, NamedTuple
 

@@ -13,8 +13,6 @@ At run time a stamp is an `int`. `stamp_ms` and `first_stamp` are needed for eac
 of `int`, which cost no Python call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NewType, cast
 

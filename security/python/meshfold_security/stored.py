@@ -1,7 +1,5 @@
 """The addresses to which stored frames are bound, so that none is accepted as a frame of another kind."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import cached_property, lru_cache
 from typing import Final

@@ -17,8 +17,6 @@ Message layouts, with sizes in bytes:
                  | introduction
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import itertools

@@ -14,8 +14,6 @@ The layout, with sizes in bytes:
 All signatures are over "VL1 voters" NUL head.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ A voucher carries the route's keys instead of the subkeys, so that the reader co
 An attacker who could choose a commitment could get a signed ciphertext decrypted under a different key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Final

@@ -7,8 +7,6 @@ counter. The layout, with sizes in bytes:
     | signature 64 over "ID1 wrap" NUL the rest
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final

@@ -5,8 +5,6 @@ external system. Each connector is imported on first use. If its client library 
 raises `ConfigError` with the name of the extra that installs it.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from meshfold_connectors.connector_classes import load_class

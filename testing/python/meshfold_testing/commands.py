@@ -3,8 +3,6 @@
 Each command runs in its own simulated process, and its output is captured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -3,8 +3,6 @@
 A system outlives the processes that connect to it, as a real device or database does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import uuid

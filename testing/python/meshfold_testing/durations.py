@@ -3,8 +3,6 @@
 Unlike the durations of a node's settings, these have no upper limit.
 """
 
-from __future__ import annotations
-
 import math
 from datetime import timedelta
 

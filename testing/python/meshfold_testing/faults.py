@@ -3,8 +3,6 @@
 The start and the end of each fault are recorded in the timeline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Self
 

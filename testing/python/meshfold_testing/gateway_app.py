@@ -1,7 +1,5 @@
 """A gateway file as an app, with simulated sources and sinks."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

@@ -5,8 +5,6 @@ process is killed, and at the end of the test. A check takes no turn and no simu
 object alive, so it does not change the run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import traceback

@@ -3,8 +3,6 @@
 `SimulatedMesh` starts and stops nodes, advances time, injects faults and runs operator commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -739,7 +737,7 @@ async def _flow_rows(node: Node) -> Sequence[FlowRow]:
     try:
         async with asyncio.timeout(SETTLE_S):
             return (await node.diagnostics.report("flow")).rows.flow
-    except (TimeoutError, WiringError):
+    except TimeoutError, WiringError:
         return ()
 
 

@@ -4,8 +4,6 @@ A test that uses the fixture runs inside the simulation, as do the `async def` f
 plugin needs no separate asyncio plugin, and does not interfere with one.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Generator, Iterator
 from functools import wraps

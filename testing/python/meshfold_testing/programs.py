@@ -3,8 +3,6 @@
 A `Program` outlives its processes, so it carries what a restart needs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

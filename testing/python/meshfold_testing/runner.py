@@ -3,8 +3,6 @@
 Any error is annotated with the seed and the end of the timeline, so that the run can be reproduced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, Self, TypeVar

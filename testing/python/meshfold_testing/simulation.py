@@ -4,8 +4,6 @@ A `Simulation` owns the machines of one test. It patches the operating system ca
 hanging test, and shuts down every simulated process at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -3,8 +3,6 @@
 Each jump is short enough that logins and keys are renewed before they expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

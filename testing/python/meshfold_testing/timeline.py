@@ -3,8 +3,6 @@
 The timeline is printed when a test fails, and its digest shows whether two runs were identical.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

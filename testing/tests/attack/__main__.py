@@ -3,8 +3,6 @@
 The exit code is 1 if a run has failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

@@ -1,7 +1,5 @@
 """A stolen node or site. It runs the real code, changes what that sends, and sends drawn messages besides."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

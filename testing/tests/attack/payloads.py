@@ -1,7 +1,5 @@
 """Lazy payloads that are slow, too large or invalid, also on routes whose readers expect none."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """The honest parties: two meters, and a centre that reads their fleet in every way."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Draws well-formed records from their declared types, with the values that real records have had."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import re
@@ -78,7 +76,7 @@ class Records:
                 is_new = sample is None or (real is None and self._dice.random() < 0.2)
                 record = self._new(kind, "", 0) if is_new else self._changed(kind, "", sample, depth)
                 return codec.decode(encode(codec, record))
-            except (ValueError, TypeError, OverflowError, MeshfoldError):
+            except ValueError, TypeError, OverflowError, MeshfoldError:
                 # It violates a constraint that the type does not declare.
                 continue
         assert real is not None, f"no well-formed {codec.name} was drawn"

@@ -1,7 +1,5 @@
 """Draws progress reports. Their types are read from the engine's source, so new ones are covered."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One run: a party attacks and is retired, the others restart, and their results are compared."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Retiring an attacker ends its attack. A seed always gives the same run."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -2,8 +2,6 @@
 simulated one.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The consumers of both brokers deliver the same messages, and wait for the same things."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Both brokers accept the same logins, for the same time, with the same permissions."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

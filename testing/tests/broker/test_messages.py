@@ -1,7 +1,5 @@
 """Both brokers route messages alike, and end the same connections."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

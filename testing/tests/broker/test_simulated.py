@@ -2,8 +2,6 @@
 and refusing what it does not implement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Both brokers store, find, remove and refuse the same messages."""
 
-from __future__ import annotations
-
 import base64
 import time
 from pathlib import Path

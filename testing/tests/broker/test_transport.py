@@ -1,7 +1,5 @@
 """What `NatsTransport` promises, over both brokers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 All times are seconds since the start of the plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
 from math import inf

@@ -1,7 +1,5 @@
 """Runs a plan with its driver, and reduces one that fails."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

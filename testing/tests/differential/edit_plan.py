@@ -1,7 +1,5 @@
 """Adds an edit of the program and a backfill to a plan, and one rewind that has to correct both."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random

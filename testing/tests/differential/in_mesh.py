@@ -1,7 +1,5 @@
 """Runs a plan in a simulated mesh under closed rules, with nodes for its devices and its consumers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Adds a site behind a link to a plan. It has its own random numbers, so the rest of the plan stays."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random

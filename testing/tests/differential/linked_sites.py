@@ -1,7 +1,5 @@
 """Creates the sites and links that a plan has for the copy of its last consumer."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

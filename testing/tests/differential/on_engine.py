@@ -1,7 +1,5 @@
 """Runs a plan on the engine alone: graphs in the place of devices and consumers, and a list as the store."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import ExitStack

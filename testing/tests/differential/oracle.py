@@ -4,8 +4,6 @@ Each stage is a brute-force function of all rows of one device and key. It knows
 and no time of arrival, so it ignores `out_of_orderness`, `grace` and `idle`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

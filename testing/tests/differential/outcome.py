@@ -1,7 +1,5 @@
 """`Outcome`: what a run has stored, and how that differs from the oracle."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Draws pipelines whose results do not depend on the order of the store."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Final

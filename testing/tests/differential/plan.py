@@ -3,8 +3,6 @@
 A device publishes only its ordinary readings: nothing introduces its origins, or closes their windows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

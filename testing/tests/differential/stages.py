@@ -1,7 +1,5 @@
 """The routes of a plan, and its stages as Meshfold pipelines and gateway files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from functools import partial

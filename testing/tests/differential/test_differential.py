@@ -1,7 +1,5 @@
 """Drawn pipelines give the results of a batch computation. A seed always gives the same run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 from pathlib import Path

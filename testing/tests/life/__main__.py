@@ -3,8 +3,6 @@
 The exit code is 1 if one has failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -3,8 +3,6 @@
 It records each with its effect in the history.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from datetime import datetime

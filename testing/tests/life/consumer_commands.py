@@ -3,8 +3,6 @@
 It records both in the history.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from datetime import UTC, datetime

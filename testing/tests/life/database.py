@@ -3,8 +3,6 @@
 It has no unique index, so it shows each repeated event.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ The first one also has the device with the setpoint, and a pipeline and a sink f
 gateways, including its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any, Final, Literal

@@ -4,8 +4,6 @@ A test runs each entry, and fails unless the model reports its violation. Random
 out. To fix a fault, delete its entry: from then on its action is drawn like all others.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

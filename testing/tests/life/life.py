@@ -1,7 +1,5 @@
 """`Life`: names one life of the plant, runs it, and says how it went."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

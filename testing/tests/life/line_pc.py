@@ -3,8 +3,6 @@
 Its scale logs every reading once more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """`Plan`: which actions happen in one life, drawn from its seed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random

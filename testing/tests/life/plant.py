@@ -5,8 +5,6 @@ An action *claims* the node whose process it stops or pauses, so that no other o
 declares each *trouble* that it causes: the model excuses nothing else.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Compares the indexed queries and `why` with a full scan, at the end of a life."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from random import Random
 from typing import Any

@@ -2,8 +2,6 @@
 and a visitor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -1,7 +1,5 @@
 """The records of the plant, in their versions, and its routes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """The rules of the plant. Each node may do what its app does, and nothing else."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """`live`: runs one life of the plant, and has the model judge it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

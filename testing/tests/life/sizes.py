@@ -1,7 +1,5 @@
 """Measures the files, tables and lists of a mesh, for the check that none of them keeps growing."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sqlite3

@@ -3,8 +3,6 @@
 A seed always gives the same life, so these tests never fail by chance.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

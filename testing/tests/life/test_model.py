@@ -2,8 +2,6 @@
 and each way of spoiling it gives its violation.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Records the results of time windows, and waits for those that are due."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import meshfold as mf

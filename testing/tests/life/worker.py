@@ -1,7 +1,5 @@
 """The app of a worker: pipelines, handlers, a sink, a queue, and the controller of the setpoint."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

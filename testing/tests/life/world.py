@@ -2,8 +2,6 @@
 sensors, a database, and the software that is installed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ The SQL differs only where the reference says so: `==` and `!=` are `IS [NOT] DI
 values is 0, and a bool counts as 0 or 1.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, NamedTuple

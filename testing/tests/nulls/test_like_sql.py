@@ -1,7 +1,5 @@
 """Filters, windows and joins over records with optional fields give the results of DuckDB."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Sequence

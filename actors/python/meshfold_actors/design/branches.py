@@ -5,8 +5,6 @@ actor then pairs events by their root cause, so that the failure does not misali
 branches, a missing event may be intentional.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from meshfold_actors.actor import NativeActor, function_of

@@ -1,7 +1,5 @@
 """The declarations of a network, and the edits that change them."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Ports that must share a schema form a group: connected ports, and ports of one actor with the same `Var`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

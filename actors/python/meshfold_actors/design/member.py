@@ -1,7 +1,5 @@
 """Validated members of a network: actors with their ports and execution settings."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Lint checks for constructs that are valid in a network but probably mistakes."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The flattened actors and connections of a network, with its subgraphs expanded."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any

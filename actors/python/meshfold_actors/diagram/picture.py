@@ -1,7 +1,5 @@
 """What a diagram of a network shows: boxes with ports, and lines."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice

@@ -1,7 +1,5 @@
 """Draws a picture as plain text or as Mermaid."""
 
-from __future__ import annotations
-
 import re
 
 from meshfold_actors.diagram.picture import Picture

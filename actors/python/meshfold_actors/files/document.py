@@ -3,8 +3,6 @@
 In such a spec, initial events are plain data: JSON values, or the encoded bytes of other schemas.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Final

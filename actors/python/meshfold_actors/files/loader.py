@@ -3,8 +3,6 @@
 It makes the same calls that a program would, so the same validation applies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field

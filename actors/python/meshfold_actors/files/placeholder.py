@@ -1,7 +1,5 @@
 """The stand-in actor for a component that could not be imported."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final
 

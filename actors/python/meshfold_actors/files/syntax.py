@@ -3,8 +3,6 @@
 Every error is a `WiringError` that names a line or a path.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import json

@@ -4,8 +4,6 @@ General-purpose TOML writers move nested tables after other values, which would 
 settings such as `cases`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

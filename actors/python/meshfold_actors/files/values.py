@@ -1,7 +1,5 @@
 """Values that TOML or JSON cannot express. They are written as a table with one key that begins with `$`."""
 
-from __future__ import annotations
-
 import base64
 import math
 from typing import Any, Final, Literal

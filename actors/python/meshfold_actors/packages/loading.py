@@ -4,8 +4,6 @@ The restriction for rollouts is a context variable, so it also holds wherever on
 such as in a subgraph or during the verification of a pack.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator, Sequence
 from contextvars import ContextVar

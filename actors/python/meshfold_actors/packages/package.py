@@ -1,7 +1,5 @@
 """The package behind an entry point, as its metadata describes it."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable
@@ -54,7 +52,7 @@ def package_of(point: EntryPoint) -> Package:
 def _read(distribution: Distribution) -> Package:
     try:
         metadata = distribution.metadata
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Package("", "")
     name, version = (metadata.get_all(field, [""])[0] for field in ("Name", "Version"))
     matches = map(_REQUIREMENT.fullmatch, metadata.get_all("Requires-Dist", ()))

@@ -4,8 +4,6 @@ The library `packaging` is not part of the base installation. Only a final relea
 needs few of its rules.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The template for each component of reflow 0.2, with the names of its ports and settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple

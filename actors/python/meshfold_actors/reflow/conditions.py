@@ -1,7 +1,5 @@
 """Translates the conditions of reflow to the text of expressions."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The parts of reflow's `GraphExport`, and its tagged values."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

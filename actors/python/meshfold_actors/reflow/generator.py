@@ -3,8 +3,6 @@
 For an index or a grid, `sequence` counts, and an expression makes each item.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final
 

@@ -1,7 +1,5 @@
 """Translates a reflow export to a `NetworkSpec`, and says what has changed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The reflow 0.2 components that are not built in, and their status in the standard library."""
 
-from __future__ import annotations
-
 import functools
 import math
 from importlib.metadata import entry_points

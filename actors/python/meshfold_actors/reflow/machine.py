@@ -1,7 +1,5 @@
 """Translates the settings of `tpl_fsm` to the parameters of `machine`."""
 
-from __future__ import annotations
-
 from typing import Any, Final, TypeAlias
 
 import msgspec

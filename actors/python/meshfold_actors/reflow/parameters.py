@@ -3,8 +3,6 @@
 Each function returns the parameters of a template.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, TypeAlias
 

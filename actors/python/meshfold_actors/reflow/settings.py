@@ -1,7 +1,5 @@
 """The settings of one process while they are translated."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, TypeVar
 

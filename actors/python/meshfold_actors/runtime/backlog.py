@@ -4,8 +4,6 @@ A value goes directly to its input if possible, and is otherwise buffered here u
 has capacity.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import threading
@@ -220,7 +218,7 @@ class Backlog:
                 return False
             # Without the lock: the event may run actors that wait for a thread that publishes here.
             self._graph.try_publish(r, r.decode_value(queue[0][1]))
-        except (WouldBlock, QueueFull):
+        except WouldBlock, QueueFull:
             return False
         except MeshfoldError as error:
             self._host.reports.add(

@@ -9,8 +9,6 @@ The parent sends a list of packed ticks, or None to stop. The child responds to 
 actor has reported or cleared.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The routes of a network that cross between this node and others."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 Specifications are cached, so actors with the same shape share the cost of building one.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

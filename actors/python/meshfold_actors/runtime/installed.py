@@ -1,7 +1,5 @@
 """Installed actors: each actor's operator and worker, and the state that it leaves when it stops."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

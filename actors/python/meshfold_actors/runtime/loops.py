@@ -3,8 +3,6 @@
 The loop has its own thread, so an actor that blocks it does not delay any other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -3,8 +3,6 @@
 State, inputs and lineage stay in the parent, so a worker process can be killed at any time.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import copy
@@ -120,7 +118,7 @@ class _Child:
                     self._change_problems(*rest)
                 else:
                     self._pipe.send(self._answer(tick, kind, rest, end))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._process.join(GRACE_S)
             raise ChildProcessError(f"its process ended with the status {self._process.exitcode}") from None
         raise TimeoutError(f"the tick exceeded its deadline of {seconds} s")

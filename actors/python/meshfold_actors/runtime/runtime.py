@@ -14,8 +14,6 @@ reversed. In the graph of a consumer, the change pauses after step 3 until the c
 state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

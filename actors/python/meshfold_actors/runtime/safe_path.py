@@ -5,8 +5,6 @@ way to pass the option `-P` is an environment variable. It is set only while the
 programs that an actor or an app runs may rely on the default.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """A connection whose queue is an operator, so that a consumer's checkpoints include its events."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING, Any
 

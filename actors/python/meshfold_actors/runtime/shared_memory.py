@@ -4,8 +4,6 @@ One process writes the data and sends its location through the pipe. The other c
 which the writer may reuse the space.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -3,8 +3,6 @@
 The sender is blocked only if the disk is full.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -93,7 +91,7 @@ class Spool(Edge):
                 )
             try:
                 derive_all(self._graph, self._sink, [event], "connect", ())
-            except (WouldBlock, QueueFull):
+            except WouldBlock, QueueFull:
                 break
             self._next += 1
         return self._next > before

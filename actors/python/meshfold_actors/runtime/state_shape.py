@@ -5,8 +5,6 @@ therefore declares the settings that its state depends on (`Actor.state_settings
 compared.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any, Final
 

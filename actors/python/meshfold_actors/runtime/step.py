@@ -3,8 +3,6 @@
 The native base class does the per-event work.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from abc import ABC, abstractmethod

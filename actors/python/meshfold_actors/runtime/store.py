@@ -5,8 +5,6 @@ together with its state. Ticks continue while a snapshot is being written, so on
 Only actors that have changed are written.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ An input `x` has two more routes. `x.opened` has an event for each stream, which
 `x.left` has the ids of the streams that the actor no longer reads. Writers observe it, also on other nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 Other actors do not pay for them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Supervision: commits the ticks of an actor, and applies its policy to those that failed."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 The engine announces each tick that fails, and keeps it until the policy has decided.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

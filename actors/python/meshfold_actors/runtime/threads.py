@@ -3,8 +3,6 @@
 A thread cannot be interrupted, so one that exceeds its deadline is abandoned.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """The base worker, which leases an actor's ticks, runs them inline, and has them settled."""
 
-from __future__ import annotations
-
 import threading
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@
 The index counts the frames of one stream from 0, so a reader notices gaps and duplicates.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The `ByteStream` port type, which is also what a tick reads from such an input."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Demultiplexing and buffering of the stream frames that arrive at one input."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable

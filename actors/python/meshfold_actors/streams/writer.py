@@ -1,7 +1,5 @@
 """The writing side of a byte stream."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from types import TracebackType

@@ -3,8 +3,6 @@
 The README in this folder explains how to add one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

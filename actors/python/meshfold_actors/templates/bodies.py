@@ -1,7 +1,5 @@
 """Conversion between HTTP bodies and headers and the values of events."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re
@@ -74,7 +72,7 @@ def read_body(data: bytes, content_type: str, *, strict: bool) -> Any:
             return msgspec.json.decode(data)
     try:
         return data.decode(charset_of(content_type))
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         return {"base64": base64.b64encode(data).decode()}
 
 

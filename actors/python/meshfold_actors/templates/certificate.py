@@ -1,7 +1,5 @@
 """The TLS certificate of `http_listen`, which is reloaded on change so that renewals need no restart."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from pathlib import Path

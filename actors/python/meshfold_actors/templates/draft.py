@@ -3,8 +3,6 @@
 Paths must come from `Effects.check_path`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """Entries of the catalog: a class of actors with its name, its description and an example."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import os

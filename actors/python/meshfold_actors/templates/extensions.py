@@ -10,8 +10,6 @@ attributes:
 - `described_ports`: a description of its inputs and outputs, if they depend on the parameters.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING, Any, Final
 

@@ -1,7 +1,5 @@
 """Templates that read and write files."""
 
-from __future__ import annotations
-
 import contextlib
 import mimetypes
 from collections import deque

@@ -1,7 +1,5 @@
 """Templates that send and serve HTTP requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

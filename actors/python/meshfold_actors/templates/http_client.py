@@ -1,7 +1,5 @@
 """The HTTP client of templates: httpx, limited to the allowed servers. Needs the extra `web`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

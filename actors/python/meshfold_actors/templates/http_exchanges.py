@@ -1,7 +1,5 @@
 """The state shared by `http_listen`, its server and `http_reply`. This module requires no extra."""
 
-from __future__ import annotations
-
 from collections import deque
 from concurrent.futures import Future
 from dataclasses import dataclass, field

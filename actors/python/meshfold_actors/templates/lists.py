@@ -1,7 +1,5 @@
 """Templates that build, transform and split lists."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """The template for state machines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeAlias
 

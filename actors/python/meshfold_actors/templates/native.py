@@ -1,7 +1,5 @@
 """Native templates, which turn a function from parameters to a `Program` into an actor class."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Templates for arithmetic. They follow the rules of expressions."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Templates for the stream operators of `Pipeline`. Each keeps separate state for each key."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import math

@@ -1,7 +1,5 @@
 """The types of the ports of templates, by the words that the catalog uses for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from types import GenericAlias
 from typing import Any, Final, NamedTuple, TypedDict, cast

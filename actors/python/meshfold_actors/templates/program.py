@@ -1,7 +1,5 @@
 """Programs, which describe a native template to the engine, and their building blocks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Templates that decide where events go."""
 
-from __future__ import annotations
-
 import string
 from typing import Any, Literal
 

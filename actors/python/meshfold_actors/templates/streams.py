@@ -1,7 +1,5 @@
 """Templates for byte streams."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """Templates that use the clock of the graph."""
 
-from __future__ import annotations
-
 from meshfold_actors.ports import CAPACITY_EVENTS
 from meshfold_actors.templates.entry import Count, Seconds
 from meshfold_actors.templates.native import native

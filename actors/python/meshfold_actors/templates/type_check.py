@@ -1,7 +1,5 @@
 """Checks a template against the types of its ports, so that a mistake shows before anything runs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Templates that create and convert values: constants, strings and JSON."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

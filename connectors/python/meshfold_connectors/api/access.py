@@ -1,7 +1,5 @@
 """Authenticates requests, and charges them to the budgets of their tokens."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator, Sequence
 from http import HTTPStatus

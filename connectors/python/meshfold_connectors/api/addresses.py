@@ -1,7 +1,5 @@
 """Converts the name of a route, a call or a setpoint to its address."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The ASGI application. Each request is authenticated, charged, parsed and then passed to its operation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What the function of an operation works with."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Caches the declarations that the voters keep, so that most requests need no query."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

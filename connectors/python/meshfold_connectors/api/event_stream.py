@@ -1,7 +1,5 @@
 """Sends batches of events as server-sent events, as the HTML standard defines them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Sequence

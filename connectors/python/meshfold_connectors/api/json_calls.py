@@ -1,7 +1,5 @@
 """Makes a call whose types the caller has not declared."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any

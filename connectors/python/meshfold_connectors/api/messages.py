@@ -3,8 +3,6 @@
 Optional fields are omitted instead of null, which client generators handle best.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any, Literal
 

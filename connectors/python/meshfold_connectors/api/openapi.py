@@ -1,7 +1,5 @@
 """Generates the OpenAPI 3.1 document from the table of operations. msgspec generates the schemas."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any, Final

@@ -4,8 +4,6 @@ Symbolic links are followed only within the served folder, so a request can neve
 Hidden files and folders are not served.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Turns errors into problem details (RFC 9457)."""
 
-from __future__ import annotations
-
 import math
 from http import HTTPStatus
 from typing import Final

@@ -1,7 +1,5 @@
 """The queues behind the named consumers. A node declares one while its clients use it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, Final

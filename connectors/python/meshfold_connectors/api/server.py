@@ -1,7 +1,5 @@
 """`HttpApi`: the settings of a server, and its start and stop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The JSON form of values. Bytes, Protobuf, NumPy, tensor and Arrow values are their encoding in base64."""
 
-from __future__ import annotations
-
 import base64
 from datetime import datetime
 from typing import Any, Final, TypeVar

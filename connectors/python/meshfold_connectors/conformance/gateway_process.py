@@ -3,8 +3,6 @@
 The test sends its import path and a connector factory to standard input, both pickled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import sys

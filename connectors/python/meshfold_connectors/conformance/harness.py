@@ -4,8 +4,6 @@
 in a subprocess that the test can kill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -4,8 +4,6 @@ Implement `SourcePeer` or `SinkPeer` for your system. `ServerProcess` is a base 
 local server process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ They check that a sink loses no event when its peer is down or slow, when its no
 rejects a record.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

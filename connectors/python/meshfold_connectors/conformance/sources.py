@@ -4,8 +4,6 @@ They check how a source behaves when its peer is down or slow, when its node is 
 malformed or costly record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import tracemalloc

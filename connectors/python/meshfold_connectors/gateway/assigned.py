@@ -4,8 +4,6 @@ A node starts with the last revision that it has accepted, which needs no connec
 it runs an empty file and waits for the next one, so that an operator can always repair it from afar.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -6,8 +6,6 @@ protocol and login, and what it sends besides its own read requests.
 Invariant: a file that names a connection sets none of them, and neither does a file of the rules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import re

@@ -4,8 +4,6 @@ Each setting is converted according to the type annotation of the connector's pa
 type `Secret` can reference a secret. Secrets are read when the connector connects, never here.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import operator

@@ -8,8 +8,6 @@ Invariant: only the saved revision is converted. Its connection settings are rea
 connection yet, and no other file with such settings is ever accepted and saved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar

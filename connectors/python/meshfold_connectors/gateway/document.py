@@ -4,8 +4,6 @@ A gateway file is a network file with the additional tables `routes`, `sources`,
 module parses those tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar

@@ -3,8 +3,6 @@
 Otherwise a wide allow list would let its actors read a token, or replace a certificate authority.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

@@ -1,7 +1,5 @@
 """Warns about the inputs of a gateway that no node has ever published, such as a mistyped address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

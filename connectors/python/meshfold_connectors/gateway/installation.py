@@ -4,8 +4,6 @@ Unchanged connectors stay connected through a change. All actors run as one cons
 from the last checkpoint of the old ones while the sources keep running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

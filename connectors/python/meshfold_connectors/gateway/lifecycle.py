@@ -7,8 +7,6 @@ Invariant: if a version cannot run, the previous version keeps running, and the 
 also holds across restarts, because every version that runs is saved in the node's folder.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each output of an actor is assumed to depend on all its inputs.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Describes a plan for the diagram of the console."""
 
-from __future__ import annotations
-
 from meshfold_connectors.gateway.plan import Plan
 from meshfold_mesh.protocol.gateway_outline import ConnectorOutline, GatewayOutline
 

@@ -4,8 +4,6 @@ A `Plan` contains the routes, connectors and actors of one version of the file, 
 Creating a plan opens no connection and reads no secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Each source is opened and read once. Nothing is acknowledged or saved, so a prob
 gateway's offsets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ These files are part of the gateway's version: changing one triggers a reload, a
 with the gateway file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib
@@ -35,7 +33,7 @@ def digest_of(path: Path) -> bytes:
         if status.st_size > _HASHED_BYTES_MAX and path.is_file():
             return b"%d %d %d" % (status.st_ino, status.st_size, status.st_mtime_ns)
         return hashlib.sha256(AllowedPath(path).read()).digest()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
 
 

@@ -1,7 +1,5 @@
 """The plan of a revision of the rules for one node, and whether that node would accept it."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import tempfile

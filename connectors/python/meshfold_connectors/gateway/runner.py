@@ -4,8 +4,6 @@ At startup, the gateway tries the current file first, so that buffered events ar
 version.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time
@@ -211,7 +209,7 @@ def _stamps_of(paths: list[Path]) -> _Stamps:
         try:
             status = path.stat()
             stamps.append((status.st_ctime_ns, status.st_mtime_ns, status.st_size, status.st_ino))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             stamps.append(())
     return stamps
 

@@ -5,8 +5,6 @@ that lists them is then replaced atomically. After a power failure, either the o
 therefore complete.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Mapping

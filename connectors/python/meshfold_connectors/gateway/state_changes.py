@@ -1,7 +1,5 @@
 """Predicts which state a new version of a gateway file rebuilds."""
 
-from __future__ import annotations
-
 from meshfold_connectors.gateway.plan import Plan
 from meshfold_mesh.connectors.rebuild_prediction import predict_rebuild
 

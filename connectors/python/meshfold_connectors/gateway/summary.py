@@ -1,7 +1,5 @@
 """What a gateway reads and writes, for people."""
 
-from __future__ import annotations
-
 from meshfold_connectors.gateway.plan import Plan
 
 __all__ = ("summary_of",)

@@ -3,8 +3,6 @@
 That happens after parsing, so the value of a variable cannot change the structure of the file.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

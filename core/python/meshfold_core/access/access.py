@@ -9,8 +9,6 @@ delegated grant never allows more than its parent, and ends when its parent does
 all permissions, so pass views to other code instead of the graph.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import deque

@@ -1,7 +1,5 @@
 """The permissions with which queries and views read a graph."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Protocol
 
 from meshfold_core.errors import GrantDenied

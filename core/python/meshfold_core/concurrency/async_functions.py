@@ -1,7 +1,5 @@
 """Detection of async functions, so that no coroutine is created and then never awaited."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Rejects a blocking call in an event loop, where it would stop all other tasks."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from meshfold_core.errors import WiringError

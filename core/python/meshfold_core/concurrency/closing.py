@@ -1,7 +1,5 @@
 """A mixin that turns any object with a `close` method into a context manager."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Self
 

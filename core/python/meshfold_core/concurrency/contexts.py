@@ -1,7 +1,5 @@
 """Gives a coroutine its own context variables, without the cost of a task."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context

@@ -3,8 +3,6 @@
 Only strings are stored, because an exception's frames would keep their local variables alive.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass

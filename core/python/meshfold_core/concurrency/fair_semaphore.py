@@ -1,7 +1,5 @@
 """A semaphore that serves the waiting parties in round-robin order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import AsyncGenerator

@@ -4,8 +4,6 @@ Breaking out of a loop, a timeout or a cancellation only ends the wait. No item 
 call resumes at the next item.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from abc import abstractmethod

@@ -6,8 +6,6 @@ Invariants:
   the interval.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

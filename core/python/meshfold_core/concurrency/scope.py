@@ -25,8 +25,6 @@ Invariants:
 - A closed scope has no tasks, runs no callbacks, and has no open problems.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterator

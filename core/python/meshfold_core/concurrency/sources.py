@@ -1,7 +1,5 @@
 """Sources of values from other libraries: async iterators, and observables of ReactiveX."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable

@@ -3,8 +3,6 @@
 Tasks that outlive a call belong to a `Scope`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

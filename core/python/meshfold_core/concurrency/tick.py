@@ -4,8 +4,6 @@ Waking a process costs as much as fifty Python calls. So periodic work does not 
 run, but until a multiple of a common period, like the rounded timers of Linux (`round_jiffies`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final

@@ -1,7 +1,5 @@
 """Connections: publish every event of a route or mailbox on another route."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 

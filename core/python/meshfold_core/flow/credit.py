@@ -1,7 +1,5 @@
 """Credit-based flow control: how many events each edge accepts without blocking, and what limits a route."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal

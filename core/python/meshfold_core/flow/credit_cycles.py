@@ -1,7 +1,5 @@
 """Detection of backpressure cycles, which deadlock once all their queues are full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The `graph.flow` API: flow policies, credit, retention and taint bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 

@@ -1,7 +1,5 @@
 """Mailboxes: bounded in-process queues with leases, acknowledgements and redelivery."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

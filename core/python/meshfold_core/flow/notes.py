@@ -1,7 +1,5 @@
 """Python-side metadata that a graph stores with its edges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar

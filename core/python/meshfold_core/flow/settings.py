@@ -1,7 +1,5 @@
 """The flow policies that were configured for a graph, and how the policy of an edge follows from them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any

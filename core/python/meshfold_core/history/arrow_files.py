@@ -5,8 +5,6 @@ two extra columns, with the address and the whole event in the first row of each
 holds the route, and its final, empty batch holds the gaps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 The replay runs in a separate graph, whose clock follows the publish time of each event.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 from collections.abc import Callable, Sequence

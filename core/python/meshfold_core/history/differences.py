@@ -1,7 +1,5 @@
 """Compares two runs of a pipeline by the key, the time and the value of their results."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence

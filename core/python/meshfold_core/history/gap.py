@@ -1,7 +1,5 @@
 """Gaps, which describe the events that are missing from a history."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal

@@ -10,8 +10,6 @@ Invariants:
 - Events are presented in timestamp order. Operators receive them in storage order, as they did in production.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
 from pathlib import Path

@@ -6,8 +6,6 @@ in `event_time`. The results of windows also have the columns `provisional`, `wi
 and all derived events have `state_partial`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The column types depend only on the schema, so all tables of a route that have rows can be concatenated.
 """
 
-from __future__ import annotations
-
 import base64
 import decimal
 import json

@@ -1,7 +1,5 @@
 """CSV and JSON Lines files of events. Times are ISO 8601, and values use their JSON form."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -3,8 +3,6 @@
 The file gets its final name only once it is complete.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The active span of a thread or task. It is that of OpenTelemetry if the process has imported that."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ and stops with its graph. A graph with a clock other than `SystemClock` has no s
 moves the clock must call `graph.advance()`.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from typing import TYPE_CHECKING

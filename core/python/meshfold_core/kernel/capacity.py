@@ -1,7 +1,5 @@
 """Waiting for queue capacity without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

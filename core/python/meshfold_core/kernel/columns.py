@@ -1,7 +1,5 @@
 """Columnar access to events, without a Python object for each event."""
 
-from __future__ import annotations
-
 import copy
 from typing import TYPE_CHECKING, Any, Final, Literal
 

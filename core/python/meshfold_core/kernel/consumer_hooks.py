@@ -4,8 +4,6 @@ The consumer owns the checkpoint, the default retry policy and the dead letters.
 after it has restored their state, so a graph that is merely inspected starts no threads or processes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple

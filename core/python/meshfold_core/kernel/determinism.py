@@ -1,7 +1,5 @@
 """Determinism checks: transcripts for comparing two runs, and reruns of logged inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

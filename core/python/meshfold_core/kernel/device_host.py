@@ -1,7 +1,5 @@
 """The interface through which a node runs the devices of its graph, and publishes their state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Queued observers: each is called on its own thread, in order."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Edges: observers, streams, connections and other things that are attached to a route."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol

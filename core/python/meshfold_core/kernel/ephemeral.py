@@ -1,7 +1,5 @@
 """Ephemeral routes: private, not replayable, and removed with all their state after a fixed time."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
 
 from meshfold_core.concurrency.closing import Closing

@@ -1,7 +1,5 @@
 """Digests of initial events, which let a later run detect that it has the same ones."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

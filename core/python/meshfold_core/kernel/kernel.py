@@ -12,8 +12,6 @@ Invariants:
 - Every edge accounts for every event.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Search of a graph's retained events by route, trace id, correlation id or cause."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Named parts of a graph: everything installed inside a `with` block is listed and closed together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import Token
 from types import TracebackType

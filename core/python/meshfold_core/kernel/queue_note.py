@@ -1,7 +1,5 @@
 """Queue occupancy, which sources that support backpressure, such as a durable log, use to pace themselves."""
 
-from __future__ import annotations
-
 import weakref
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Replay of a route's retained events, including a report of the gaps."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 

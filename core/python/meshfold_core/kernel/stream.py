@@ -1,7 +1,5 @@
 """Event streams, which let a program read a route in a loop."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar

@@ -1,7 +1,5 @@
 """Taint bounds: the taints that the events of a route may have, declared before any event arrives."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

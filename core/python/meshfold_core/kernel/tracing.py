@@ -5,8 +5,6 @@ the trace, including to other nodes. An unsampled event costs one bit test. A sa
 bounded buffer in the engine.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, Protocol

@@ -5,8 +5,6 @@ just like published ones. If a reader applies backpressure, the rest of a batch 
 to a limit, and delivered when credit returns. A bridge reports the remaining credit to the sending node.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import deque

@@ -1,7 +1,5 @@
 """Links: carriers of events between routes, and the delivery guarantees that they can fulfil."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Final

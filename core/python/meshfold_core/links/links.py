@@ -1,7 +1,5 @@
 """The `graph.links` API: links, taps and inlets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 

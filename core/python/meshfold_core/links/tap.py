@@ -1,7 +1,5 @@
 """Taps: the sending ends of bridges, which encode the events of a route as batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 

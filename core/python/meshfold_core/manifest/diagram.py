@@ -1,7 +1,5 @@
 """Mermaid diagrams of graphs. Equal graphs produce equal output."""
 
-from __future__ import annotations
-
 import html
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final

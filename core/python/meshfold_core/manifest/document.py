@@ -4,8 +4,6 @@ Functions are stored by name. A manifest contains no code,
 and loading one runs only functions that the caller passes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

@@ -4,8 +4,6 @@ A plan lists every step. It can be applied only if the graph has not changed sin
 step fails, the earlier steps are rolled back.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Writes the manifest of a graph."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import fields

@@ -11,8 +11,6 @@ A route of a **remote site** is in the `site` layer, with the site's name in pla
 `engine/fuel/used@oslo`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

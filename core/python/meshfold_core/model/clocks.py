@@ -1,7 +1,5 @@
 """Clocks: the system clock, and a manual clock for tests and simulations."""
 
-from __future__ import annotations
-
 import threading
 import time
 

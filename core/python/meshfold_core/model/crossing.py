@@ -1,7 +1,5 @@
 """`Crossing`: what an actor network tells its placement about a connection between two nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 

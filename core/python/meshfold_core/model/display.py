@@ -3,8 +3,6 @@
 All text is escaped, because values may come from other nodes.
 """
 
-from __future__ import annotations
-
 import html
 from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta

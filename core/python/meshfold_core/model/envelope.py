@@ -1,7 +1,5 @@
 """The optional metadata fields of an event."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TypedDict
 

@@ -1,7 +1,5 @@
 """`Event`: a published value with its envelope."""
 
-from __future__ import annotations
-
 from typing import Any, Final, TypeVar
 
 from meshfold_core.model.keys import FullKey

@@ -3,8 +3,6 @@
 Actors accept all policies. Mailboxes, writes and sensors accept only `Retry`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 An id has 52 characters: the base32 encoding of the producer, incarnation, route tag and sequence number.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import struct
@@ -58,7 +56,7 @@ def parse_event_id(text: str) -> tuple[bytes, bytes, bytes, int]:
         producer, incarnation, route_tag, seq = struct.unpack(">8s8s8sQ", raw)
         if event_id(producer, incarnation, route_tag, seq) != text:
             raise ValueError
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raise WiringError(
             f"{text[:60]!r} is not an event id",
             fix="copy one from `event.id` or `meshfold route latest`"

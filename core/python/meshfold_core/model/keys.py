@@ -1,7 +1,5 @@
 """The key and the device of an event."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 from typing import Any, TypeAlias

@@ -1,7 +1,5 @@
 """Event lineage: where an event came from."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

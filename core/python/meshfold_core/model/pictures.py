@@ -5,8 +5,6 @@ channels is drawn as an image, a few long rows or columns as curves, and anythin
 numbers are shown in decibels.
 """
 
-from __future__ import annotations
-
 import base64
 import struct
 import zlib

@@ -4,8 +4,6 @@ The fields of a policy are independent of each other. An edge's effective policy
 edge is created. `graph.flow.describe(edge)` returns it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from functools import lru_cache

@@ -4,8 +4,6 @@ Every method, command, HTTP operation and gateway file that takes a position par
 one meaning. A reader that cannot start at some kind of position rejects it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """The registry of open problems, with at most one problem for each subject."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from typing import Final, Literal, NamedTuple

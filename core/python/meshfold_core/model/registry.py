@@ -3,8 +3,6 @@
 Generated from core/registry.toml by tools/registry.py: change that file instead.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, IntFlag, StrEnum
 from typing import Final, Literal
 

@@ -4,8 +4,6 @@ All updates of a result have the same route, device, time and `result_id`. Their
 `key_by`, and their producers if the consumer has changed its failover or its partitions in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias, TypeVar
 

@@ -1,7 +1,5 @@
 """Routes, which pair an address with the schema of the values published on it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

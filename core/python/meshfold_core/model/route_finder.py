@@ -1,7 +1,5 @@
 """Route lookup by address, with support for placeholders."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Helpers that declare the usual routes of one device without repeating owner and family."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """The compatibility signature of an actor's saved state."""
 
-from __future__ import annotations
-
 import msgspec
 
 __all__ = ("ActorShape",)

@@ -1,7 +1,5 @@
 """Waits for the actors of a graph that run in threads, event loops or processes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.errors import WiringError

@@ -1,7 +1,5 @@
 """Checkpoints: save and restore the state of all operators of a graph."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import msgspec

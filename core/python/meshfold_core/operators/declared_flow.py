@@ -3,8 +3,6 @@
 It rejects what would fail for every event or for every null, and tells the engine where null is NaN.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final

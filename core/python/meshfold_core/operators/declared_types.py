@@ -3,8 +3,6 @@
 Only what is certain is rejected. Whatever has passed a function, or has no declared type, may be anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, TypeAlias

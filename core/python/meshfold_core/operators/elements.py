@@ -3,8 +3,6 @@
 They run in the engine. `graph.operators()` lists each one with its counters. Closing an element removes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar

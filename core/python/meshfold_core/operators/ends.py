@@ -1,7 +1,5 @@
 """The interface through which a node runs a finished pipeline and handles its inputs and outputs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypedDict

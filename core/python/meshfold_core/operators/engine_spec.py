@@ -1,7 +1,5 @@
 """The description of a pipeline that the engine receives, and how settings are written in it."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

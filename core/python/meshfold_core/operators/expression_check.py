@@ -1,7 +1,5 @@
 """Static type checking of expressions, and their adaptation to the types that they read."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 from dataclasses import dataclass

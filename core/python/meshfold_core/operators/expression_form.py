@@ -1,7 +1,5 @@
 """Operations in the JSON form of expressions that the engine reads."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 __all__ = ("DEPTH_MAX", "apply", "operation_of")

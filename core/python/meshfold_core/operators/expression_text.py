@@ -4,8 +4,6 @@
 build a syntax tree, and the string is never executed.
 """
 
-from __future__ import annotations
-
 import ast
 import difflib
 import itertools
@@ -99,7 +97,7 @@ def parse(text: str, names: Mapping[str, Any] | None = None) -> Any:
         raise reader.error(error.msg, "write it as in Python", error.lineno or 1, error.offset or 0) from None
     except ValueError:
         raise reader.error("a character that is not allowed", "remove it") from None
-    except (RecursionError, MemoryError):
+    except RecursionError, MemoryError:
         raise reader.error("nested too deeply", "use several steps") from None
     return reader.form(tree.body, 0)
 

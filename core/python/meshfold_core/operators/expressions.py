@@ -5,8 +5,6 @@ arithmetic rules. An expression that does not match the route's type is rejected
 a division by zero or a 64-bit integer overflow fails only that event, and is counted like an exception.
 """
 
-from __future__ import annotations
-
 import datetime
 import enum
 import math

@@ -5,8 +5,6 @@ expression does with a value. A use is allowed only if it gives the same result 
 Python.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import enum
@@ -99,7 +97,7 @@ def fields_of(kind: Any) -> Mapping[str, Any] | None:
             return _model_fields(kind)
         if isinstance(kind, type) and (dataclasses.is_dataclass(kind) or is_typeddict(kind)):
             return get_type_hints(kind)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return None
     return None
 

@@ -6,8 +6,6 @@ by installation order, so the second is `NAME #2`. Stateless operators have no e
 defines how an operator may differ from the one that saved its state.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -142,7 +140,7 @@ def _is_empty(state: bytes) -> bool:
     """Return whether a state is that of an actor which had nothing to lose."""
     try:
         shapes = _SHAPES.decode(STATE_PARTS.decode(layers_in(state)[0])[-1])
-    except (ValueError, IndexError, msgspec.MsgspecError):
+    except ValueError, IndexError, msgspec.MsgspecError:
         return False
     return isinstance(shapes, ActorShape) and shapes.is_empty
 

@@ -1,7 +1,5 @@
 """The option types of the joins of `Pipeline`, and their settings for the engine."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from meshfold_core.durations import Duration, EventDuration, event_ns

@@ -12,8 +12,6 @@ Invariants:
 - A key with a timer does not expire. Only `keys_max` evicts it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar
 

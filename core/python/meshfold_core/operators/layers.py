@@ -7,8 +7,6 @@ In a **round**, consecutive layers also rewrite what has not changed. Once it is
 it are not needed. So a snapshot of a large state is taken a little at a time.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 

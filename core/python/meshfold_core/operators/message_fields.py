@@ -1,7 +1,5 @@
 """Compiles the `fields` of a source, or of the template `decode`, for the engine (`core/src/decoder`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal
 

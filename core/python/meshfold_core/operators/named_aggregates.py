@@ -1,7 +1,5 @@
 """Named aggregates and the fields of a `struct`: a dict, or the record type of the route that they go to."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, get_origin
@@ -82,7 +80,7 @@ def _problem(kind: Any, names: Sequence[str]) -> str:
     else:
         try:
             parameters = inspect.signature(get_origin(kind) or kind).parameters.values()
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return "its values are not records"
         fields = [
             field for field in parameters if field.kind in (field.POSITIONAL_OR_KEYWORD, field.KEYWORD_ONLY)

@@ -1,7 +1,5 @@
 """Operators: installed pipelines with their description, counters and state."""
 
-from __future__ import annotations
-
 import json
 from abc import abstractmethod
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ processing-time duration may also be a number of seconds.
 The methods for rates, keyed state, windows and joins are in `methods/`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, cast, overload
 

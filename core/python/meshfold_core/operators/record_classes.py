@@ -4,8 +4,6 @@ A saved state can come from another node. Only the classes that the type of the 
 refers to are constructed. Any other record is restored from its fields alone.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools
@@ -33,7 +31,7 @@ def find_class(name: str, own: type) -> type | None:
         for step in path.split("."):
             # `getattr` would let a module import its attributes on demand.
             target = object.__getattribute__(target, "__dict__")[step]
-    except (AttributeError, KeyError):
+    except AttributeError, KeyError:
         return None
     return target if _is_record(target) else None
 

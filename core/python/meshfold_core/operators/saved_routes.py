@@ -5,8 +5,6 @@ valid after a compatible change to an input, but may be wrong after a mapper. In
 rejected, unless `Schema.accepts` was called with `keep_state=True`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

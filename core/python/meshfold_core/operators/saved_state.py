@@ -4,8 +4,6 @@ The format is MessagePack. Values that MessagePack cannot represent exactly are 
 the name of the type, then its parts.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import enum

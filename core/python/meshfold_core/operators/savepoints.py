@@ -5,8 +5,6 @@ its keys. Both record only what a step changes. Actors with a queue do not take 
 run after it, and their results wait for a later step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final, NamedTuple
 

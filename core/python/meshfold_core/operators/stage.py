@@ -1,7 +1,5 @@
 """Stages of pipelines: the configuration that the engine receives, and functions with state."""
 
-from __future__ import annotations
-
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping

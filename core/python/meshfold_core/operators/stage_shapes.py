@@ -8,8 +8,6 @@ Actors are not compared by their stages. An actor describes its state with an `A
 state itself.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import lru_cache

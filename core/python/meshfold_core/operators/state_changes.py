@@ -10,8 +10,6 @@ Invariants:
 - Every result of `capture` must be stored, unless `forget` is called.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

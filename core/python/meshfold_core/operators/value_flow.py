@@ -9,8 +9,6 @@ Only what the engine receives is changed. Manifests and saved states refer to th
 it was written.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

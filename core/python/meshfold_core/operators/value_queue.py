@@ -1,7 +1,5 @@
 """The queue between a pipeline and the reader of its stream."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from typing import Final, Generic, TypeVar

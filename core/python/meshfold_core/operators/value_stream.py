@@ -1,7 +1,5 @@
 """A stream of pipeline results that are not published on a route."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Generic, TypeVar
 

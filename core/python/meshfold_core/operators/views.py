@@ -5,8 +5,6 @@ The engine cannot inspect a Python object, so the required parts are extracted w
 event.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import enum
@@ -42,7 +40,7 @@ def part_at(path: FieldPath, value: Any) -> Any:
     try:
         for step in path:
             value = _step(value, step)
-    except (LookupError, AttributeError, TypeError):
+    except LookupError, AttributeError, TypeError:
         raise LookupError(f"{path_text(path)} is missing") from None
     return value
 

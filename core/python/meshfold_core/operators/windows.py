@@ -1,7 +1,5 @@
 """The option and result types of the windows of `Pipeline`, and the stages that they consist of."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

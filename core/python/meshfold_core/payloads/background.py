@@ -4,8 +4,6 @@ A call that needs a payload starts the fetch, and ends with `PayloadPending`. It
 it is repeated when the fetch has ended.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A byte cache in which concurrent misses for the same key share one fetch."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable

@@ -1,7 +1,5 @@
 """The verified chunks of one route: in memory, in its store, or fetched from their source."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from functools import partial

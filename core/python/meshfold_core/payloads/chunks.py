@@ -5,8 +5,6 @@ contains the root, so a reader can verify any chunk on its own, no matter who de
 a reader of metadata from confirming a guess about the contents.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Checks lazy payloads against the option `lazy_bytes` of their route."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_core.errors import WiringError

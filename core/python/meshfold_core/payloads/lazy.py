@@ -6,8 +6,6 @@ number of parallel fetches is limited. How long a payload can be opened is indep
 is retained. A payload that can no longer be opened raises `PayloadGone`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Where a lazy payload can be fetched."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from meshfold_core.errors import PayloadGone, WiringError
@@ -36,7 +34,7 @@ class PayloadLocation(NamedTuple):
         try:
             producer, reference, text = self.origin.split("@", 2)
             return PayloadLocation(self.route.at(Address.parse(text)), bytes.fromhex(producer), reference)
-        except (ValueError, WiringError):
+        except ValueError, WiringError:
             raise PayloadGone(
                 f"the origin of a payload of {self.route.text} is unknown", event="", route=self.route.text
             ) from None

@@ -1,7 +1,5 @@
 """The `graph.payloads` API: events whose payload is fetched when a reader opens it."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """File-like access to a payload, which fetches only what is read."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections import deque

@@ -1,7 +1,5 @@
 """The reference that stands in for a lazy payload: `lazy:INCARNATION:ROUTE TAG:NUMBER:TIME:ROOT`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Sources of chunks: a file, and bytes in memory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from functools import partial

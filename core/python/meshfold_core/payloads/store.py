@@ -5,8 +5,6 @@ which they are evicted. A chunk that does not match the index counts as absent, 
 write that a crash has interrupted needs no recovery.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

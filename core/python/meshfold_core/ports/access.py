@@ -1,7 +1,5 @@
 """The protocol for access decisions. The package `meshfold.security` implements it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property

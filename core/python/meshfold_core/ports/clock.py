@@ -1,7 +1,5 @@
 """The protocol for sources of time."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 __all__ = ("Clock",)

@@ -1,7 +1,5 @@
 """The interfaces that connectors implement, and the data that they exchange with their node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

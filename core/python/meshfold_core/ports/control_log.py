@@ -1,7 +1,5 @@
 """The protocol for the control state of a mesh: a small, linearizable, durable key-value log."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import Protocol

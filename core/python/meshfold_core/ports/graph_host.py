@@ -1,7 +1,5 @@
 """The interface through which a graph uses its host's clock and scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Lets a simulation find the objects whose invariants it checks. In production, nothing checks them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

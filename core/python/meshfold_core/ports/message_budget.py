@@ -1,7 +1,5 @@
 """Limits the memory for one message of an external system. The limits are in `core/src/decoder/budget.rs`."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The protocol for the broker connection: at-most-once delivery of opaque bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """The commands of the query plane, and the request that carries one."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, TypeAlias, get_args
 

@@ -3,8 +3,6 @@
 They return the same response as the query service, but raise errors instead of returning them.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Any
 

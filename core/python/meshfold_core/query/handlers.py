@@ -4,8 +4,6 @@ The rows of a response are sorted by key, so that the next page can resume after
 contains only what the reader may see: a route without META_READ does not exist for that reader.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The audit of one route: who has written and read it, and how it was changed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 

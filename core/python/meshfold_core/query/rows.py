@@ -1,7 +1,5 @@
 """The rows that queries return, and the response that contains a page of them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec

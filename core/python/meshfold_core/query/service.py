@@ -1,7 +1,5 @@
 """The query service, which responds to queries that are published on a route."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final

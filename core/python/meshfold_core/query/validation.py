@@ -1,7 +1,5 @@
 """Validation of a graph's wiring. Cycles without a queue are rejected earlier, when they are created."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ that implements the Arrow PyCapsule interface. `meshfold_core.schema.arrow_messa
 message before a library parses it, and pyarrow fully validates it afterwards.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 from typing import Any
 
@@ -104,7 +102,7 @@ class ArrowCodec:
         batch = pa.record_batch(value)
         try:
             rows = batch.to_pylist()
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             rows = list(map(_python_value, batch.to_struct_array()))
         return finite(_texts(rows))
 
@@ -112,7 +110,7 @@ class ArrowCodec:
 def _python_value(scalar: Any) -> Any:
     try:
         return scalar.as_py()
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         if isinstance(scalar, pa.StructScalar):
             return {name: _python_value(item) for name, item in scalar.items()}
         if isinstance(scalar, pa.ListScalar):

@@ -5,8 +5,6 @@ therefore accept only uncompressed messages; the mesh compresses frames with its
 flatbuffer: tables with a vtable of 16-bit slots.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 
@@ -41,7 +39,7 @@ def check_message(data: bytes) -> None:
             raise ValueError("the Arrow message has no header")
         if _slot(meta, header + _u32(meta, header), _COMPRESSION) is not None:
             raise ValueError("a compressed Arrow body")
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise ValueError("the Arrow message has invalid offsets") from None
 
 

@@ -4,8 +4,6 @@ The JSON form is the part of an Arrow schema that counts towards a route's ident
 extension types are not supported, because their values depend on data outside the batch.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The identity is the hash of the schema's descriptor, so two processes that decla
 a schema registry. Decoding never runs code from the data: there is no pickle, YAML or marshal codec.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Sequence
@@ -539,7 +537,7 @@ class Schema(Generic[T]):
             )
         try:
             return cast("T", self.codec.decode(data))
-        except (DecodeError, SchemaMismatch):
+        except DecodeError, SchemaMismatch:
             raise
         except Exception as error:  # noqa: BLE001 - the validators of a type may raise anything
             raise DecodeError(

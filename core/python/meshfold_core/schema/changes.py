@@ -5,8 +5,6 @@ writer value keeps its meaning: fields with defaults were added or removed (but 
 unions and limits only widen. Descriptors may come from other nodes, so the cost of a comparison is bounded.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A codec encodes and decodes values, and provides the shape that is part of the schema's identity.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -5,8 +5,6 @@ compatible schema is converted automatically (`meshfold_core.schema.changes`). A
 registered with `Schema.accepts`, or be compatible with one that is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Reconstruction of schemas from the descriptors of other processes, as found in manifests and catalogs."""
 
-from __future__ import annotations
-
 import json
 from importlib import import_module
 from typing import Annotated, Any, Final
@@ -36,7 +34,7 @@ def parse_description(description: bytes) -> dict[str, Any]:
         check_json(description)
         descriptor: dict[str, Any] = json.loads(description)
         msgspec.convert(descriptor, _Descriptor)
-    except (msgspec.ValidationError, ValueError):
+    except msgspec.ValidationError, ValueError:
         raise _refused(description) from None
     return descriptor
 
@@ -48,7 +46,7 @@ def read_descriptor(descriptor: Any) -> dict[str, Any]:
     """
     try:
         fields = msgspec.structs.asdict(msgspec.convert(descriptor, _Descriptor))
-    except (msgspec.ValidationError, UnicodeError):
+    except msgspec.ValidationError, UnicodeError:
         raise _refused(descriptor) from None
     check_expanded_size(descriptor)
     kind = fields["kind"]

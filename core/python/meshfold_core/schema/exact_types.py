@@ -5,8 +5,6 @@ passes `check_json` and decodes to an equal value. A type for which this is not 
 one with constraints, with `__post_init__`, or with untyped parts.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import enum

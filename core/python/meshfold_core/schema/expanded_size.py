@@ -5,8 +5,6 @@ size. Validators, decoders and tables are built from that expanded type. They mu
 and their work must be at most proportional to the size that this module computes.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from meshfold_core.errors import SchemaMismatch
@@ -80,7 +78,7 @@ class _Expansion:
         text = reference["$ref"]
         try:
             target: object = resolve(reference, self._root)
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             target = None
         if not isinstance(target, dict):
             raise SchemaMismatch(

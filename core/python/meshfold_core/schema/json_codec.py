@@ -6,8 +6,6 @@ would silently change, such as NaN to null, are rejected when they are published
 the fields of the declared type, even if the value has a subclass.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

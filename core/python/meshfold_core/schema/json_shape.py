@@ -5,8 +5,6 @@ names and default values, so none of these affect a schema's identity. docs/refe
 keywords.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ big-endian numbers. Decoding rejects values that would make NumPy fail later: bo
 text beyond Unicode.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from typing import Any, Final

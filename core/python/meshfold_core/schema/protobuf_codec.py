@@ -5,8 +5,6 @@ covers the numbers, names, types and labels of all reachable fields, but not the
 unknown fields are rejected, because equal identities imply equal fields.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, cast
 
 from meshfold_core.errors import SchemaMismatch
@@ -76,7 +74,7 @@ class ProtobufCodec:
         """Return the message as JSON data with its field names, or as text if it has no JSON form."""
         try:
             return finite(json_format.MessageToDict(value, preserving_proto_field_name=True))
-        except (json_format.Error, ValueError, TypeError, RecursionError):
+        except json_format.Error, ValueError, TypeError, RecursionError:
             return str(value)
 
 

@@ -3,8 +3,6 @@
 Both are determined when the schema is created, except for the contents of fields of type `Any`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints, is_typeddict

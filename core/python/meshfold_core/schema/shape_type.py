@@ -5,8 +5,6 @@ the members of a union that msgspec cannot tell apart.
 Readers check those with their own types.
 """
 
-from __future__ import annotations
-
 from types import GenericAlias
 from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict, Union, cast
 
@@ -56,7 +54,7 @@ class _Builder:
             if limits and "prefixItems" not in shape:
                 kind = cast("Any", Annotated)[kind, msgspec.Meta(**limits)]
             msgspec.json.Decoder(kind)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return Any
         return kind
 

@@ -6,8 +6,6 @@ their names. Zeros before each tensor align it to 16 bytes. In a value with 64 K
 first is aligned to 256, so that `empty_tensor` can leave room for the header before it is known.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import operator
@@ -65,7 +63,7 @@ def layout_of(dtype: Any, axes: Any) -> Layout:
     """
     try:
         name = numpy.dtype(dtype).name
-    except (TypeError, ValueError, SyntaxError):
+    except TypeError, ValueError, SyntaxError:
         name = ""
     if name not in _DTYPES or dtype is None:
         raise SchemaMismatch(
@@ -314,7 +312,7 @@ def record_codec(of: Any) -> TensorCodec | None:
     """
     try:
         hints = get_type_hints(of, include_extras=True)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return None
     tensors = {
         name: codec.tensors[_BARE]

@@ -4,8 +4,6 @@ Decoding passes the data of other nodes to the constructors of the latter, so a 
 The set belongs to the process, like the imported modules in which a saved state finds its classes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Bounded buffers for samples, and a counter that detects missing sequence numbers."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from typing import Generic, TypeVar

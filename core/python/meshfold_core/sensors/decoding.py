@@ -1,7 +1,5 @@
 """Decoding of device messages, with a count of the invalid ones."""
 
-from __future__ import annotations
-
 from typing import Generic, TypeVar
 
 from meshfold_core.errors import DecodeError

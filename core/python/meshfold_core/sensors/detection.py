@@ -1,7 +1,5 @@
 """Detections: events that are derived from some of the samples of a route."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Generic, TypeVar
 

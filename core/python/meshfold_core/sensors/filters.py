@@ -3,8 +3,6 @@
 Each operator has its own state.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Self
 

@@ -3,8 +3,6 @@
 Memory use is bounded, and invalid data is skipped up to the next valid message.
 """
 
-from __future__ import annotations
-
 import binascii
 from collections.abc import Callable
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """Sensor health, which reports on a route whether a sensor is still sending samples."""
 
-from __future__ import annotations
-
 import threading
 from typing import Literal
 

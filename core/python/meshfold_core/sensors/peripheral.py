@@ -1,7 +1,5 @@
 """Devices that send a stream of bytes: serial ports, sockets, pseudo-terminals."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -4,8 +4,6 @@ Sizes, rate, order, timestamps and retention are measured on the route of the ru
 nothing itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

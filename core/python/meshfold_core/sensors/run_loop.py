@@ -1,7 +1,5 @@
 """A loop that calls a function periodically in its own thread."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from time import monotonic

@@ -1,7 +1,5 @@
 """Sources of samples: one that polls a device, and one that a device driver calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Generic, TypeVar, Unpack
 

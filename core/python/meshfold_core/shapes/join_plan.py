@@ -1,7 +1,5 @@
 """Join plans: choose how two routes are joined, run the join, and measure the distribution of its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final

@@ -4,8 +4,6 @@ The patterns operate on routes, so if the mesh carries one of the routes to anot
 both nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Literal, TypeVar

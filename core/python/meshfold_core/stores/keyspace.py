@@ -4,8 +4,6 @@ Keys are sorted by their parts, with ints in numeric order. Transactions are ato
 version, so a compare-and-set also detects a value that was changed and then changed back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from os import PathLike
 from pathlib import Path

@@ -6,8 +6,6 @@ final write is truncated and reported, whereas corruption is an error (`core/sto
 the rule).
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

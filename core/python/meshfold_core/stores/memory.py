@@ -5,8 +5,6 @@ a graph can continue with the same incarnation and sequence numbers. After a cra
 numbers others have already seen, so it starts a new incarnation.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from os import PathLike

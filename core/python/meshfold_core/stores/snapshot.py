@@ -1,7 +1,5 @@
 """A single durable, versioned value that is updated by compare-and-set."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Generic, TypeVar

@@ -10,8 +10,6 @@ late response to an older request is still recognized.
 A node combines these routes into the records of `WriteBinding.state`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """`DeviceState`: the record in which the owner of a write binding publishes the state of its device."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar, cast

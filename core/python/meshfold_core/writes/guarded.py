@@ -5,8 +5,6 @@ only move forward. An epoch is triggered by a call, or by an epoch route that th
 write is reported on the debug plane with its reason, and published on its dead-letter route if it has one.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass

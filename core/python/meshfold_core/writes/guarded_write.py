@@ -1,7 +1,5 @@
 """A pending guarded write and its retry schedule."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 

@@ -4,8 +4,6 @@ Requested and reported values may have different schemas.
 `matches` decides whether a report fulfils the target, and `plan` returns the next request on the way there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Literal, TypeVar

@@ -1,7 +1,5 @@
 """Control loops: in each epoch, read a consistent set of values, run a function, and write its results."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

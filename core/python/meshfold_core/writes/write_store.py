@@ -7,8 +7,6 @@ DELIVERY_DUPLICATED.
 The correlation id of a write has a key of its own, because earlier releases reject a record with a new field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final

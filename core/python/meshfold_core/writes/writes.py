@@ -1,7 +1,5 @@
 """The `graph.writes` API: write bindings of devices, guarded writes and control loops."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
 

@@ -1,7 +1,5 @@
 """The `audio` family: effects for speech and music. Levels are in dB relative to an amplitude of 1."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Any, Final, Literal, TypeAlias
 

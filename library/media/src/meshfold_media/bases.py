@@ -1,7 +1,5 @@
 """Base classes for templates that compute one result for each tick."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any
 

@@ -4,8 +4,6 @@ The libraries would open any file that it refers to, allocate as much memory as 
 end of its buffers.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -1,7 +1,5 @@
 """Converts between the `Image` of the standard library and that of Pillow."""
 
-from __future__ import annotations
-
 import numpy
 from msgspec.structs import replace
 from PIL import Image as Pillow

@@ -1,7 +1,5 @@
 """The parameter types and size limits that the families share."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """The records that the templates exchange. Coordinates are right-handed with y up, as in glTF."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec

@@ -4,8 +4,6 @@ The names of ports and settings and their defaults are those of the crate `reflo
 names are without `tpl_`. This module imports no other, so the parity table can be built without the package.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, TypedDict

@@ -4,8 +4,6 @@ Each template has a table of operations, from which the parameter `do` selects o
 the types of the ports.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Final, Literal, NamedTuple
@@ -52,7 +50,7 @@ class _TensorOperation(Actor):
         try:
             constant = numpy.array([self.config.b], "float64")
             _TYPES[inputs[1]].encode(constant)
-        except (IndexError, ValueError, TypeError, EncodeError):
+        except IndexError, ValueError, TypeError, EncodeError:
             wanted = f"one of the {inputs[1]}" if len(inputs) > 1 else "left out"
             raise WiringError(f"for {self.config.do}, b must be {wanted}", item="b") from None
         return [constant]

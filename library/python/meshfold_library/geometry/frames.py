@@ -3,8 +3,6 @@
 Points can arrive before the poses that they need, so they wait in a bounded buffer.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final
 
 import msgspec

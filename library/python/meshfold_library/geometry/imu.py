@@ -3,8 +3,6 @@
 It is built on the AHRS algorithm of imufusion.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 import imufusion

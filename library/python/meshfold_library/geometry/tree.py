@@ -4,8 +4,6 @@ The tree has no clock and tracks no latest time, so a pose with a wrong timestam
 others.
 """
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping
 from typing import Any, NamedTuple
 

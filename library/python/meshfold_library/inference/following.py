@@ -3,8 +3,6 @@
 They relate the bounding boxes of each video frame to those of earlier frames with the same key.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Calls from several threads that wait for the model at the same time can run as one batch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

@@ -4,8 +4,6 @@ A replacement model is loaded and tested before it takes over,
 so the previous model keeps running if that fails.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import threading

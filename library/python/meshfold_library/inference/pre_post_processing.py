@@ -4,8 +4,6 @@ They convert an image into a model's input tensor, and a model's output tensor i
 landmarks.
 """
 
-from __future__ import annotations
-
 import functools
 from abc import ABC, abstractmethod
 from collections.abc import Mapping

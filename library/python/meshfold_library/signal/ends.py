@@ -3,8 +3,6 @@
 The WAV templates work on bytes, and leave file access to other templates.
 """
 
-from __future__ import annotations
-
 import io
 import warnings
 from dataclasses import dataclass

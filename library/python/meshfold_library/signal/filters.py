@@ -3,8 +3,6 @@
 Filter state carries over between blocks, so the result does not depend on the block size.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from fractions import Fraction

@@ -3,8 +3,6 @@
 Their results are records, so expressions can read their fields.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import msgspec

@@ -3,8 +3,6 @@
 They exchange `Spectrum` records.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any, ClassVar, Literal
 

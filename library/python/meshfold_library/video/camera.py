@@ -3,8 +3,6 @@
 A file is read without loss, under backpressure. A live camera cannot wait, so it drops frames instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 It runs in a thread, reconnects with exponential backoff, and keeps only the latest frame.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Open files are not part of the actor's state, so a restart begins a new file.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias

@@ -3,8 +3,6 @@
 The file is fragmented, so it stays playable if the process crashes before closing it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

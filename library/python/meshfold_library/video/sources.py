@@ -3,8 +3,6 @@
 Containers and protocols are restricted, so that an input cannot make FFmpeg open other files or URLs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

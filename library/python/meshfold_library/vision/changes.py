@@ -3,8 +3,6 @@
 OpenCV writes each result directly into the buffer of its event, which avoids a copy.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 

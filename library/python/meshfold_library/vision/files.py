@@ -3,8 +3,6 @@
 Only four formats are decoded, because some of Pillow's other readers start external programs.
 """
 
-from __future__ import annotations
-
 import io
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 

@@ -3,8 +3,6 @@
 It keeps one downscaled frame for each key.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import cv2

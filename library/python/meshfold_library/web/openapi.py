@@ -3,8 +3,6 @@
 It handles authentication, rate limiting and retries. `operation.py` builds the requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

@@ -3,8 +3,6 @@
 Event values are untrusted, so they can never alter the path or set reserved headers.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """An inverted index of addresses, so that looking up a pattern does not scan the routes of other members."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("AddressIndex",)

@@ -1,7 +1,5 @@
 """Measures and formats the offset between this machine's clock and another clock."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_security import CLOCK_MS_MAX

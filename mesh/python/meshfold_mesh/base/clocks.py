@@ -7,8 +7,6 @@ clock beyond what other nodes accept, and it moves back when the machine's clock
 persisted.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.ports.clock import Clock

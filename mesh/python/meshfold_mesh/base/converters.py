@@ -3,8 +3,6 @@
 Other nodes identify a schema by its id, and can add its description.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

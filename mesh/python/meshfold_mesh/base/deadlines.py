@@ -1,7 +1,5 @@
 """`Deadlines`: one timer for many waits, most of which end in time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator

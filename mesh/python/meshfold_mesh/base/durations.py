@@ -1,7 +1,5 @@
 """Parses and formats human-readable durations."""
 
-from __future__ import annotations
-
 from meshfold_core.durations import text_ns
 from meshfold_core.errors import ConfigError
 

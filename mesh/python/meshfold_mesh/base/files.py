@@ -1,7 +1,5 @@
 """Reads files that users specify, and writes files that must survive a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Rejects a stage that would wait for the final results of a whole fleet, unless the user has said so."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, Literal, TypeAlias
 

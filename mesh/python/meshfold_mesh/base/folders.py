@@ -1,7 +1,5 @@
 """Validates the path and ownership of state directories, and locks them for one process."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

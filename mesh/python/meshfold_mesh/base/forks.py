@@ -4,8 +4,6 @@ Objects that hold a socket or a lock release it in the child. Otherwise it would
 has exited.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Coroutine

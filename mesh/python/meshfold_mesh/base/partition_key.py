@@ -1,7 +1,5 @@
 """`Key`: the type of the option `key_by` of a partitioned consumer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeAlias
 

@@ -1,7 +1,5 @@
 """Polls for a condition that has no notification, such as one that other threads change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

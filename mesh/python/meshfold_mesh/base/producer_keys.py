@@ -20,8 +20,6 @@ At run time a key is `bytes`, and checkpoints store it as that. A reader needs s
 most functions here are those of `operator`, which cost no Python call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import concat, itemgetter
 from typing import Final, NewType, cast

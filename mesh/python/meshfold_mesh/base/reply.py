@@ -1,7 +1,5 @@
 """`Reply`: a result that can be awaited in the node's event loop, or waited for from another thread."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator

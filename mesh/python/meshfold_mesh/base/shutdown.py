@@ -4,8 +4,6 @@ Once the shutdown has begun, no component starts application code for new work, 
 working. All components wait for their running code until the same deadline, and log what they cut off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Parses human-readable sizes."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

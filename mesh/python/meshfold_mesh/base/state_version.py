@@ -6,8 +6,6 @@ needs nothing but the new software. A voter waits for `meshfold upgrade offline`
 would leave its mesh without a majority and without a backup.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 Such a component starts, becomes ready, can fail without affecting the node, and is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal, Self
 

@@ -1,7 +1,5 @@
 """Logs the errors of replies that nobody waits for: when the reply is dropped, or when its node closes."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import itertools

@@ -4,8 +4,6 @@ The working directory is searched only if the module is not installed. Otherwise
 shadow the module or its imports.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import os

@@ -4,8 +4,6 @@ The sink of one route follows the schema of that route's writer. The sink of a f
 gateway files of the rules, so nothing that a device sends or declares can change it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any, Final

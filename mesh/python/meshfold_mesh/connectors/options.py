@@ -1,7 +1,5 @@
 """Validates the arguments of `Node.source` and `Node.sink`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

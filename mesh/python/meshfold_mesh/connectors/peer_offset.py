@@ -4,8 +4,6 @@ It is large if the route has many producers. So the offset of a call is usually 
 followed by a layer with the producers that have moved. A peer may store it whole, or append that layer.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final, NamedTuple
 

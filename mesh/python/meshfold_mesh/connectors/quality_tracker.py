@@ -3,8 +3,6 @@
 Invariant: each change in a tag's quality is returned exactly once, and nothing else is returned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 

@@ -4,8 +4,6 @@ A source with the attribute `holds_readings` says so itself. Another one is behi
 batches, or readings from before its connection, without a pause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

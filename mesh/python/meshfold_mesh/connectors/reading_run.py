@@ -1,7 +1,5 @@
 """`ReadingRun`: consecutive good readings of a source, which are published in columns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, cast

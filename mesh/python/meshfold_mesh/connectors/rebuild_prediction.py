@@ -1,7 +1,5 @@
 """Predicts which actors of a gateway a revision rebuilds, without a node."""
 
-from __future__ import annotations
-
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks

@@ -3,8 +3,6 @@
 Each transaction saves only the ids that it added, as one chunk.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Iterable

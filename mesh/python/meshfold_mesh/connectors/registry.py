@@ -1,7 +1,5 @@
 """Starts and tracks the sources and sinks of one node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ Invariants:
   recovers. It never stops the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import abstractmethod

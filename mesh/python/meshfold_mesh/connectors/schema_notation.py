@@ -1,7 +1,5 @@
 """Builds a schema from its notation in a gateway file, such as `{ mean = "float", min = "float?" }`."""
 
-from __future__ import annotations
-
 from types import GenericAlias
 from typing import Any, Final, NotRequired, TypedDict, cast
 

@@ -4,8 +4,6 @@ Invariant: a request is written only within `DUE_S` of its arrival, while its re
 on the connection that was open when it arrived. Otherwise it is never written.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The two companion routes of a source: one for the quality of its tags, and one for rejected records."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any, Final, Literal, TypeVar

@@ -7,8 +7,6 @@ Invariants:
 - Once the node's shutdown has begun, only `flush` starts a write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence

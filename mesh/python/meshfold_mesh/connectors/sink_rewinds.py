@@ -7,8 +7,6 @@ producers are written as usual.
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 

@@ -20,8 +20,6 @@ Invariants:
 - Each `open` of the sink is followed by exactly one `close`. No message contains the sink's secrets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

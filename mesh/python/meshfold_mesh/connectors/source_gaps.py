@@ -1,7 +1,5 @@
 """`SourceGaps`: the gaps of one source that are not in a report yet."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from meshfold_native import Gap, Report

@@ -1,7 +1,5 @@
 """Detects that two sources of a node publish the same key on one route."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

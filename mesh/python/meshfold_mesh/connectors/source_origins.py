@@ -3,8 +3,6 @@
 Invariant: a gap or a backlog is stated before the readings that could make a result final without it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import lru_cache
 from typing import Final

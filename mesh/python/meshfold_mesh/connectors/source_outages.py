@@ -6,8 +6,6 @@ lacks, it continues as an outage of that tag.
 Invariant: the start and the end of each outage are reported once, before the readings that follow them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

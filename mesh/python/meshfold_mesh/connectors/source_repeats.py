@@ -4,8 +4,6 @@ Each event is stored with a digest of its offset and its time, and only an equal
 that may be a repeat, and cannot be identified, is published with a gap.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope

@@ -1,7 +1,5 @@
 """Reads from a source, saves the readings, and only then acknowledges them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -4,8 +4,6 @@ Invariant: one transaction contains the events of a group of readings on all thr
 their ids. None of those events is sent before the transaction commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter
@@ -426,7 +424,7 @@ class SourceStore:
     async def _publish(self, route: Route[Any], value: object, **envelope: Unpack[Envelope]) -> Event[Any]:
         try:
             event = self._graph.try_publish(route, value, **envelope)
-        except (WouldBlock, QueueFull):
+        except WouldBlock, QueueFull:
             await self._seal()
             event = await self._graph.apublish(route, value, **envelope)
         self._attributions[route.address].count()

@@ -1,7 +1,5 @@
 """Serves an operator's commands for the tasks that this node runs, for all kinds of consumers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

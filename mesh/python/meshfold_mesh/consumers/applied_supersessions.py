@@ -6,8 +6,6 @@ continues to read the earlier results of a later rewind, so what it has read is 
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

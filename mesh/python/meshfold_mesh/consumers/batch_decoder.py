@@ -1,7 +1,5 @@
 """`BatchDecoder`: turns a stored batch into events in the schema of their route."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Any, NamedTuple

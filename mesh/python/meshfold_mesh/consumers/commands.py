@@ -3,8 +3,6 @@
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`Consumer`: the handle that `on`, `pipe`, `pipeline`, `sink` and `queue` return."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Any, Self

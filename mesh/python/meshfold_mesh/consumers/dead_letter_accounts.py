@@ -8,8 +8,6 @@ An event counts once, even if it has failed in several groups or actors. Its las
 moves. If only a later result fails, its inputs still count as delivered.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass

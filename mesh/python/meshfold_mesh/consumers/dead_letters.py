@@ -12,8 +12,6 @@ Invariants:
 - A rewind redrives only its own dead letters. It may yet replay the events of earlier ones, so they wait.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

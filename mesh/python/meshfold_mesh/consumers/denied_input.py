@@ -1,7 +1,5 @@
 """`DeniedInput`: tells the events that a task may not decrypt from those that it has lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lets the tasks of a node take turns on its event loop, and leaves time for other work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

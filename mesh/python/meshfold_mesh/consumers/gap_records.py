@@ -9,8 +9,6 @@ Invariants:
 - An accepted gap stays accepted in a rewind. It is reported again if it grows, or if its events arrive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """`LocalConsumer`: a consumer without failover, which runs on this node and keeps its checkpoints on disk."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final

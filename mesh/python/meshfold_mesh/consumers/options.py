@@ -1,7 +1,5 @@
 """`ConsumerOptions`: the options that all kinds of consumers have in common."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

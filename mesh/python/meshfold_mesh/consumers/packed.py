@@ -1,7 +1,5 @@
 """Packed events in the state of a task. They are saved with the description of their schema."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any, Final
 

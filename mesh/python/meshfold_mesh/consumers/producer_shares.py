@@ -1,7 +1,5 @@
 """Each producer's share of a task's dead letters. Only values that fail validation are charged to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final

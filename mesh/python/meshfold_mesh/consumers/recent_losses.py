@@ -1,7 +1,5 @@
 """Records when the loss counters of a task last increased, so that the warnings about them clear."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Final

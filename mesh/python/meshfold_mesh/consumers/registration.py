@@ -3,8 +3,6 @@
 A task works without the voters. After a crash, its record can be a minute old.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final, NoReturn

@@ -1,7 +1,5 @@
 """`ConsumerRegistry`: all consumers that a node has declared."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A running task applies commands itself. A rewind needs nothing from the checkpoi
 whose checkpoint is corrupt, or incompatible with the program or with this release.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -5,8 +5,6 @@ A **task** is the part of a consumer that has one checkpoint: a partition, or th
 checkpoint.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from abc import ABC, abstractmethod
@@ -135,7 +133,7 @@ class TaskDefinition(ABC):
         """Return the offset of a checkpoint or, if that is unreadable, the end of the input at a rewind."""
         try:
             return self.offset(saved)
-        except (MeshfoldError, msgspec.MsgspecError):
+        except MeshfoldError, msgspec.MsgspecError:
             return ReaderOffset(since_ns=rewind.end_ns)
 
     def salvage(

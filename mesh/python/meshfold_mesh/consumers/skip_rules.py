@@ -4,8 +4,6 @@ An offset is a position in the order of storage, and late uploads put old events
 event time therefore reads the stored events, and a `SkipRule` selects among them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`TaskSupervisor`: runs a task from its last checkpoint, and restarts it after an error."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Sends queries to whichever node runs a task, and follows it through takeovers."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Iterable

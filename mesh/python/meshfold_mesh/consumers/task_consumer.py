@@ -1,7 +1,5 @@
 """`TaskConsumer`: the base of the consumers that this node runs, with or without failover."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence

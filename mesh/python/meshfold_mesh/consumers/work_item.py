@@ -1,7 +1,5 @@
 """`WorkItem`: the unit in which a task gets its inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

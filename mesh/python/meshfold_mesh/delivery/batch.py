@@ -5,8 +5,6 @@ written and when that was stored. What a reader concludes from comparing it with
 `ReaderFindings`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Unlike the threads of an executor, these are daemon threads, so a call that neve
 process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """Passes the lineage of a handler's events, or of a worker's job, on to what that code publishes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The event source for a handler that reads a route from the local graph rather than from the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -7,8 +7,6 @@ Invariants:
 - Each call has its own copy of the context variables. None starts once the node's shutdown has begun.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import Counter

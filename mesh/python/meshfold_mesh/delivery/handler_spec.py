@@ -1,7 +1,5 @@
 """`HandlerSpec`: a function that was passed to `Node.on`, with its validated options."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable
@@ -104,7 +102,7 @@ def _takes_events(function: Callable[[Any], object], name: str) -> bool:
     """Return whether the parameter is annotated as an `Event`, or as a list of them."""
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     try:
         (parameter,) = signature.bind(None).arguments
@@ -116,7 +114,7 @@ def _takes_events(function: Callable[[Any], object], name: str) -> bool:
         ) from None
     try:
         annotation = inspect.signature(function, eval_str=True).parameters[parameter].annotation
-    except (NameError, AttributeError, TypeError):
+    except NameError, AttributeError, TypeError:
         # The annotation refers to a local name, or to one that is imported only for type checking.
         return bool(re.search(r"\bEvent\b", str(signature.parameters[parameter].annotation)))
     return any((get_origin(part) or part) is Event for part in (annotation, *get_args(annotation)))

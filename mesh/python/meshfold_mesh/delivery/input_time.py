@@ -1,7 +1,5 @@
 """Decides which time of storage a graph gets with a batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any

@@ -11,8 +11,6 @@ graph.
 A call that raises has delivered nothing. The reader decides what happens to the batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -10,8 +10,6 @@ Invariants:
 - Among the lanes that are not held, the oldest event is taken first.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """`NewestResults`: keeps the newest window of each key last in the graph of the node that publishes it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

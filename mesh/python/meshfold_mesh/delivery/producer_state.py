@@ -1,7 +1,5 @@
 """`ProducerState`: how far a reader has followed one producer of a durable route."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

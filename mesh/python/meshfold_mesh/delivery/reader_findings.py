@@ -5,8 +5,6 @@ that had the events 1 to 3 and gets 7 to 9 finds that 3 events were `missed`, an
 afterwards, it finds that they are `late`, that 3 events are `recovered`, and that the gap is filled.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 These come from the clocks of the producer, the broker and the reader. A wait never has a negative duration.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

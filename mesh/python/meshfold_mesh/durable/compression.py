@@ -1,7 +1,5 @@
 """Which sections of a stored batch are compressed."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from meshfold_core.model.route import Route

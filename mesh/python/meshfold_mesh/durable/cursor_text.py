@@ -4,8 +4,6 @@ A cursor is not authenticated, because it grants nothing: a forged one only chan
 gets. The fingerprint detects a cursor of another route, method or selection.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import zlib
@@ -44,7 +42,7 @@ def cursor_record(text: str, codec: VersionedCodec[T], query: tuple[object, ...]
         data = data.removeprefix(fingerprint)
         size_max = min(CURSOR_BYTES_MAX, RATIO_MAX * len(data))
         return codec.decode_untrusted(zlib.decompressobj().decompress(data, size_max))
-    except (ValueError, TypeError, FrameRejected, zlib.error):
+    except ValueError, TypeError, FrameRejected, zlib.error:
         raise invalid_cursor() from None
 
 

@@ -1,7 +1,5 @@
 """`DurableLog`: stores and reads the batches of durable routes, without a graph."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

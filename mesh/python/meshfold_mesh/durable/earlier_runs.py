@@ -8,8 +8,6 @@ Before it publishes, a source or a pipeline calls `update`. If `until_ns` then s
 repeat, it calls `fetch`, and omits what is in `stored`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, Literal
 

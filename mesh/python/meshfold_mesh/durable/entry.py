@@ -4,8 +4,6 @@ An entry contains one or more frames from one writer. Its label is a NATS header
 the entry without receiving the frames.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -11,8 +11,6 @@ A timestamp or a window counts as no later than the time of storage, so that a w
 cannot pin a value.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from meshfold_mesh.base.producer_keys import RunKey, run_key, tags_of

@@ -1,7 +1,5 @@
 """Creates the components for durable routes on first use, so that a node without any starts faster."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection
 from typing import TYPE_CHECKING

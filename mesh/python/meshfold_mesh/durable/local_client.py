@@ -4,8 +4,6 @@ That is this process, unless it is a command. A command has the identity of the 
 With the folder of a voter or of a development mesh, it is the operator instead.
 """
 
-from __future__ import annotations
-
 from meshfold_core.errors import TransportTimeout
 from meshfold_core.model.address import Address, escape_token
 from meshfold_mesh.member.enrolment.restart_state import RestartState

@@ -3,8 +3,6 @@
 The events' sequence numbers determine what is new. The position in the stream is only an optimization.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from itertools import pairwise

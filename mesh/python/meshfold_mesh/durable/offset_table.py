@@ -5,8 +5,6 @@ by producer visit only the entries that concern them. The functions also accept 
 offset has it, and then visit all entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 

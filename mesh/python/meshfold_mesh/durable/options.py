@@ -1,7 +1,5 @@
 """The options for storing and reading a durable route."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

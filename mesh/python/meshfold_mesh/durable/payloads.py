@@ -5,8 +5,6 @@ To fetch a chunk, a reader sends a request to a voter, which checks the grant an
 chunk to the reader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`ProducerPosition`: what a stored frame says about the earlier events of its producer on the route."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 __all__ = ("CLOCK_SKEW_NS", "EVENTS_MAX", "NO_INCARNATION", "ProducerPosition")

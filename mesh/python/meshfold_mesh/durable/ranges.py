@@ -1,7 +1,5 @@
 """Set operations on ranges of message numbers. A range is (first, last), and includes both."""
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence

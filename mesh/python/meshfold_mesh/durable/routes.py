@@ -1,7 +1,5 @@
 """`DurableRoutes`: creates and closes the durable bridges of a node."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections import Counter

@@ -4,8 +4,6 @@ It is a zone map (Moerkotte, "Small Materialized Aggregates", VLDB 1998): it let
 docs/reference/wire.md describes the format.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """`KnownSupersessions`: what the voters have told a node about the results that rewinds have superseded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_core.model.route import Route

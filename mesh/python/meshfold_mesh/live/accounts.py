@@ -6,8 +6,6 @@ Invariant: for each incarnation, `offered = delivered + dropped + pending`. Any 
 `unexplained`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Tracks which shared routes need attention at the next heartbeat, so that idle routes cost nothing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 __all__ = ("RouteActivity",)

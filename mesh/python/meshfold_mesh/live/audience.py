@@ -3,8 +3,6 @@
 Outgoing bridges query `Audience`, and the `presence` package keeps it up to date.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from meshfold_mesh.base.clocks import HybridClock

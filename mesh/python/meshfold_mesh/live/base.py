@@ -1,7 +1,5 @@
 """The public classes `Bridge`, `Publisher` and `Subscriber`, which are the base classes of all bridges."""
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The registry of a node's bridges, and of the routes that the node shares and uses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol, TypeVar
 

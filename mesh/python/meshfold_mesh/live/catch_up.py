@@ -6,8 +6,6 @@ retried. After a loss, the newest values are fetched again. They may arrive afte
 so they get the taint ORDER_KEYED.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

@@ -8,8 +8,6 @@ A reader resends its credit after each heartbeat of the producer. A reader that 
 longer limits the route.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable

@@ -9,8 +9,6 @@ It sends nothing unless a local reader applies backpressure. In that case, a pro
 - after each of its heartbeats, which compensates for lost messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

@@ -4,8 +4,6 @@ Publishing never waits for it. A declaration that the voters reject is a problem
 again until they accept it or its bridge is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import islice
 from typing import Final

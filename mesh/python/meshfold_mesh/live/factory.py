@@ -1,7 +1,5 @@
 """`BridgeFactory`: creates the bridges of `node.bridge.share` and `node.bridge.read`."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 

@@ -6,8 +6,6 @@ Invariants:
 - The frames of one sender stay in order, even while one of them waits for its key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """Encrypts and signs the batches of one route, and publishes their event and metadata frames."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

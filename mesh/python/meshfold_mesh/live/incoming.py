@@ -5,8 +5,6 @@ pushes it into the graph. This module connects those stages and applies the prod
 sequence numbers is counted as lost events.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

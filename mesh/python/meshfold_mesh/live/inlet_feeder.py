@@ -7,8 +7,6 @@ Event 2 is from before it attached, so it is only delivered. Event 6 is delivere
 which reports subtract from the lost events. Event 8 has overtaken its frame, and is left to that frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -84,7 +82,7 @@ class InletFeeder:
             producer = Producer(batch.producer, batch.incarnation)
             self._accounts.unreadable(producer, batch.first_seq, batch.last_seq)
             raise
-        except (WouldBlock, TaintExceeded):
+        except WouldBlock, TaintExceeded:
             # The inlet is full because its readers are slow, or the route does not allow the events' taints.
             # The events count as lost once a later frame or tally shows the gap in the sender's numbers.
             self._reject("limit", self._route.text)

@@ -12,8 +12,6 @@ Invariants:
   and the current delay becomes the baseline.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final

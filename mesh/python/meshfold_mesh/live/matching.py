@@ -9,8 +9,6 @@ Invariant: a bridge is created only for a route whose owner has presented a gran
 create one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

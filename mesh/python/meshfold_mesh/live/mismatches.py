@@ -3,8 +3,6 @@
 A problem is reported as long as there is such a producer.
 """
 
-from __future__ import annotations
-
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import SchemaMismatch
 from meshfold_mesh.live.catch_up import Producer

@@ -5,8 +5,6 @@ buffers new frames for at most `HOLD_S` until the missed ones are delivered. Fet
 checks as all others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

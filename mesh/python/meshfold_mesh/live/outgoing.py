@@ -6,8 +6,6 @@ verifying a frame costs 0.1 ms regardless of its size, so events are batched for
 `express` skips that wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

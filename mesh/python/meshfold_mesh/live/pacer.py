@@ -7,8 +7,6 @@ returns. Otherwise the publisher first finishes its iteration of the loop, so th
 Invariant: there is at most one timer, and no frame is due while it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Buffers the messages of a route while earlier frames are fetched, and then processes them in order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Measures the event rate and the latency of an incoming route, with one sample per frame."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from typing import Final

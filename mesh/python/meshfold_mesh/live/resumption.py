@@ -6,8 +6,6 @@ are then resent, followed by the pending events. A route waits up to `HOLD_S` fo
 Those readers fetch the missed frames later (see `missed_frames`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final
@@ -179,7 +177,7 @@ class RouteResumer:
         if any(self._held.values()) or any(map(self._readers, self._bridges.outgoing)):
             try:
                 await asyncio.wait_for(self._confirm_connection(), CLOSE_S)
-            except (TimeoutError, TransportClosed):
+            except TimeoutError, TransportClosed:
                 _log.warning(
                     "%s is stopping without a broker connection, so its last events may be lost",
                     self._me.name,

@@ -3,8 +3,6 @@
 The queries of many bridges to one owner are combined, so a thousand routes take a few round trips.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import deque

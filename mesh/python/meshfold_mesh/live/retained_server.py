@@ -1,7 +1,5 @@
 """Serves the retained values of the routes that this node shares: the newest event of every key."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

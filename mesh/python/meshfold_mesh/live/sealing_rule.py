@@ -1,7 +1,5 @@
 """Decides when this node may encrypt and sign a frame of a live or durable route."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_core.errors import KeyMissing

@@ -3,8 +3,6 @@
 Invariant: every offered event is sent, dropped or pending, even after `close`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

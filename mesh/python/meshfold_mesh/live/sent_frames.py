@@ -3,8 +3,6 @@
 If the broker fails, the frames that were still in flight are resent from this buffer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice

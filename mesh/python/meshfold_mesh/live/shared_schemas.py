@@ -4,8 +4,6 @@ Sharing a live route involves no voter, so the node itself rejects a schema chan
 For durable routes, the voters perform this check.
 """
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any, Final
@@ -41,7 +39,7 @@ def _read(path: Path) -> _Saved:
     """Load the file. If it is missing or corrupt, return no schemas; readers still report a mismatch."""
     try:
         return _SCHEMAS.decode(path.read_bytes())
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         return _Saved()
 
 

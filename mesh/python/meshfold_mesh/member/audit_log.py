@@ -6,8 +6,6 @@ line. Anyone who can write to it can change it unnoticed, so each entry is also 
 a collector can send to another machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -72,7 +70,7 @@ def parse_audit_log(node: str, lines: Iterable[bytes]) -> AuditTail:
     for line in filter(None, lines):
         try:
             entries.append(_ENTRY.decode(line))
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             unreadable += 1
     return AuditTail(node, entries, unreadable)
 

@@ -4,8 +4,6 @@ A grant with KEY_ADMIN applies to the routes that it names. An action that affec
 removing a member, requires KEY_ADMIN on `>`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final
 

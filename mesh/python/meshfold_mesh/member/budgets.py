@@ -1,7 +1,5 @@
 """The budgets of a node: who is charged, what the rules allow, and who has recently exceeded one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The connection of a running node to the broker."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

@@ -3,8 +3,6 @@
 One grant, with OWN on `consumer_pattern(name)`, covers all of them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Iterable

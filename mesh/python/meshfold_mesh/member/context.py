@@ -5,8 +5,6 @@ Commands use the newest one whose process is still running. The file names the f
 anyone who can read that folder is an operator.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from dataclasses import dataclass
@@ -215,7 +213,7 @@ class Context:
                     continue
                 context = cls._read(link)
                 os.kill(context.pid, 0)
-            except (ConfigError, FileNotFoundError, ProcessLookupError):
+            except ConfigError, FileNotFoundError, ProcessLookupError:
                 with contextlib.suppress(OSError):
                     link.unlink()
             except (UnsupportedFormat, StoreDamaged) as error:

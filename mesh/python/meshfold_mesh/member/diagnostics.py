@@ -1,7 +1,5 @@
 """The problems, exceptions, spans and audit log that a running node collects."""
 
-from __future__ import annotations
-
 from meshfold_core.concurrency.exception_log import ExceptionLog
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.member.audit_log import AuditLog

@@ -5,8 +5,6 @@ table is bounded. A member is alive while its last heartbeat is younger than its
 announce a shutdown.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

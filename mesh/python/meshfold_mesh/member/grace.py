@@ -6,8 +6,6 @@ with the time at which a voter last confirmed the policy: wall clock in ms 8 | k
 The later packets, which have only the keys that have changed, follow each other in the file `key-updates`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 
@@ -120,7 +118,7 @@ class SavedKeys:
             if not policy.record.signatures or not -CLOCK_MS_MAX <= age_ms < policy.record.grace_ms:
                 return False
             self._keyring.install(raw[8:], self._known_voters.by_tag)
-        except (OSError, FrameRejected):
+        except OSError, FrameRejected:
             return False
         self._packet = raw[8:]
         for update in self._updates:

@@ -4,8 +4,6 @@ The identity is included because the recipient may not know the sender yet. It i
 issuers before anything else.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ It also tracks the validity period of each issuer (`meshfold_security.issuer_val
 the current list count, and they extend only the issuers that this list names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ Each change gets the next version, and only the last change of each member is re
 version 0 are therefore the whole list.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from itertools import islice

@@ -3,8 +3,6 @@
 Meshfold does not renew them; that is up to the node's operator.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 A node that reads `{vehicle}/gps/position` counts as a user of every route that matches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final

@@ -5,8 +5,6 @@ behind them, which preserves their order. A frame that waits too long is dropped
 events as `dropped(epoch_unknown)`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ applies them to the keyring, and notifies its listeners of each newer policy. It
 runs of the node left on disk, and saves the replay windows on a clean stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

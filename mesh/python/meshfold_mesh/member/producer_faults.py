@@ -1,7 +1,5 @@
 """Names the producers whose values, times or keys a node's readers have recently rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal
 

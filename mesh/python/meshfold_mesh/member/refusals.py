@@ -3,8 +3,6 @@
 Each case is counted for `status` and the metrics, written to the audit log, and recorded as a span.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import Final
 

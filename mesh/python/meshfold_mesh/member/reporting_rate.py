@@ -7,8 +7,6 @@ Changes of the policy, keys, requests and problems arrive at once at both rates.
 runs its periodic checks only every `LOW_RATE_CHECK_S`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

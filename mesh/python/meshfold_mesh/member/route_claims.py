@@ -8,8 +8,6 @@ Granted routes are cached, because heartbeats repeat them. An entry stays for as
 contains the permission that allowed it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Encrypts and signs the frames and messages of a running node, and decrypts those of other nodes."""
 
-from __future__ import annotations
-
 from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.member.introduced import IdentityEnvelope, introduce
 from meshfold_mesh.member.this_node import ThisNode

@@ -4,8 +4,6 @@ A secrecy below `sealed` applies only if the node declares it and the signed pol
 node encrypts and signs its frames, which every reader accepts, and rejects weaker ones.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from meshfold_core.model.route import Route, Secrecy

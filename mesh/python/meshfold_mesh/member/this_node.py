@@ -1,7 +1,5 @@
 """The identity of a running node."""
 
-from __future__ import annotations
-
 from typing import Final
 from weakref import WeakSet
 

@@ -1,7 +1,5 @@
 """The nodes that a running node knows, and what they are allowed to do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ knows do not respond. These messages are signed but not encrypted, because a nod
 current voters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from typing import Final

@@ -9,8 +9,6 @@ the keys of the routes that it no longer names. If one of those keys is missing,
 the node requests all of them again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """`NodeAdmin`, the object behind `node.admin`, on which the `meshfold` commands are built."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload

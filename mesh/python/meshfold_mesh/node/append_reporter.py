@@ -4,8 +4,6 @@ A caller waits for the broker, so nothing of it is left to send, and its silence
 whether it will return, so the intervals keep growing until the reports end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final

@@ -7,8 +7,6 @@ retries can go to another node. Readers would also drop other events with the sa
 compared with those that the node remembers, and otherwise with the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Mapping, Sequence

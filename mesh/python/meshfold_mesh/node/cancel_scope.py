@@ -1,7 +1,5 @@
 """`CancelScope`: interrupts the `with` block of a node when the node cannot continue."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

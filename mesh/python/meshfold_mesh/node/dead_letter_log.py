@@ -1,7 +1,5 @@
 """Logs the problem that `meshfold status` derives from the dead letters of a node's tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from meshfold_core.concurrency.problem_log import ProblemLog

@@ -7,8 +7,6 @@ The node looks up the declaration of each route that it starts to read. It repea
 route has no declaration or has this problem, so a mesh without a mismatch has no ongoing cost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ time, when there is no session yet. `NodeLifecycle.declare` then defers the func
 forwards to its result once the node is connected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 

@@ -1,7 +1,5 @@
 """`NodeDiagnostics`, the object behind `node.diagnostics`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_core.model.arguments import check_choice

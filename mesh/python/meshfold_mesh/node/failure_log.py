@@ -3,8 +3,6 @@
 The graph itself only counts them and continues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ have delivered no events. A producer that has simply not started yet is not a mi
 evidence: a similar route name, or a producer whose route is not read. Each warning is logged once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import difflib

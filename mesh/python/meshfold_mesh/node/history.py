@@ -1,7 +1,5 @@
 """Implements the methods of `Node` that query stored events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

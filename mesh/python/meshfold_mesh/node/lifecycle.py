@@ -4,8 +4,6 @@ A node is created without network access, is entered once, and is then closed pe
 entered again, because its keys and sequence numbers belong to a single run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

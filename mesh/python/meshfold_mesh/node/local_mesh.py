@@ -3,8 +3,6 @@
 `meshfold up` and the tests use it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

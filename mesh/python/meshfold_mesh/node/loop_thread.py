@@ -1,7 +1,5 @@
 """`LoopThread`: the event loop of a node that is entered with a plain `with`."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

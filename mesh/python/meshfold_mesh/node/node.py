@@ -11,8 +11,6 @@ their arguments and delegate to three parts:
 Many imports are inside of methods, so that a process loads only the features that it uses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -21,9 +19,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from meshfold_consensus import LEASE_S, Token
 from meshfold_core.concurrency.blocking import reject_in_loop

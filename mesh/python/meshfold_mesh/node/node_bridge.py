@@ -1,7 +1,5 @@
 """`NodeBridge`, the object behind `node.bridge`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 

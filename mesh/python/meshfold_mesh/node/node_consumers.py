@@ -4,8 +4,6 @@ It decides where each one runs. On an ordinary node, that is the node's own sess
 handlers and unpartitioned pipelines must run only once, so they are passed to `ReplicaConsumers`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial

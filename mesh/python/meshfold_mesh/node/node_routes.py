@@ -3,8 +3,6 @@
 `publish` and `stream` create their bridges on first use, from the declaration of the route alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

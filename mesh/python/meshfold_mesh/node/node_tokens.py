@@ -1,7 +1,5 @@
 """`NodeTokens`, the object behind `node.tokens`."""
 
-from __future__ import annotations
-
 import re
 import secrets
 

@@ -1,7 +1,5 @@
 """`NodePlacement`: runs one node's part of an actor network, and connects it to the other nodes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final

@@ -7,8 +7,6 @@ does so by briefly starting each of them as a node (a **visit**) until its outbo
 Invariant: only one process at a time uses a folder, because every node locks its folder while it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

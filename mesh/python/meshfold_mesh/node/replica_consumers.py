@@ -5,8 +5,6 @@ Offsets and dead letters therefore stay in the member's folder and under its nam
 runs the handlers, and even if the member later runs without replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -71,7 +69,7 @@ class _Finishing:
         self._outputs.begin_call()
         self._result = function(argument)
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         # The function may have been called in a thread.
         self._outputs.begin_call()
         result = self._result

@@ -1,7 +1,5 @@
 """`Revisions`: a node's side of the gateway files that the rules assign."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Runs a node with an app until SIGTERM."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal
@@ -81,7 +79,7 @@ def _handle_signals(loop: asyncio.AbstractEventLoop, end: Callable[[int], None])
     try:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, end, number)
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         raise WiringError(
             "node.run() waits for a signal, which only the main thread receives",
             fix="in another thread, write `with node:`",

@@ -8,8 +8,6 @@ At shutdown, it flushes the bridges, sends a final heartbeat, drains the transpo
 closes the control log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -5,8 +5,6 @@ server and no voter, and it keeps recording like any node that is offline. `mesh
 that folder, so that commands reach the node.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

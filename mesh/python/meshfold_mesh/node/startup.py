@@ -5,8 +5,6 @@ events, while `start_in_background` retries the steps until they succeed. A node
 waits for the steps in `start_within` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final

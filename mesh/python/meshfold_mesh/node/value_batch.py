@@ -1,7 +1,5 @@
 """`ValueBatch`: the arguments of `Node.publish_many`, and how many of its values are published."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator, Mapping
 from typing import TYPE_CHECKING, Any, Final

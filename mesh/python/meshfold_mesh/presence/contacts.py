@@ -5,8 +5,6 @@ that, two contacts exchange heartbeats directly. Each receives only the counters
 so traffic grows with the use of routes, not with the number of nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ changed, and when its login is due for renewal. It also queries each new leader,
 failed before such a report. A node without any grant polls, and starts participating once it receives one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -255,7 +253,7 @@ class Credentials:
         )
         try:
             answer = await self._voter_client.ask(KEYS, request, ask_s, self._prove)
-        except (GrantDenied, GrantRevoked):
+        except GrantDenied, GrantRevoked:
             self._policy_sync.saved_keys.erase()
             raise
         except FrameRejected as error:

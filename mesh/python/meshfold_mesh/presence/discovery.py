@@ -1,7 +1,5 @@
 """Discovers other nodes by querying the voters: who owns and uses this node's routes, and who is alive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial
@@ -196,7 +194,7 @@ class Discovery:
         for left in reversed(range(len(self._trust.voters))):
             try:
                 answer = await self._voter_client.ask_once(call, request, timeout_s)
-            except (TransportTimeout, TransportClosed):
+            except TransportTimeout, TransportClosed:
                 if answer is None and not left:
                     raise
                 continue
@@ -232,5 +230,5 @@ class Discovery:
         """
         try:
             return await self.member_list.everyone()
-        except (TransportTimeout, TransportClosed):
+        except TransportTimeout, TransportClosed:
             return Membership([*self._trust.directory.present(), *self._saved.nearby()], [], complete=False)

@@ -4,8 +4,6 @@ The authorisation is checked for each full heartbeat, and again when the sender'
 For a delta, only the new routes are checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

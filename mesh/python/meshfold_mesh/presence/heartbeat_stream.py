@@ -11,8 +11,6 @@ all have arrived. A recipient that cannot apply a delta, because it has just sta
 requests a whole heartbeat.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final

@@ -9,8 +9,6 @@ Live routes, calls and the choice among several voters depend on prompt heartbea
 `LOW_RATE_S` (see `reporting_rate`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Each round covers the new routes, the used routes that have no owner, and the ne
 rotation. A node whose routes do not change therefore sends one query per round, however many routes it has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from msgspec import structs

@@ -5,8 +5,6 @@ trusted, because the voters sign the policy and encrypt the key packet for its r
 relay an old policy, however, so a relayed policy does not extend the grace period.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

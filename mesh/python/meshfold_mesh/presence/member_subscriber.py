@@ -3,8 +3,6 @@
 The full list is fetched when it is first needed. After that, only changes are sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from types import MappingProxyType

@@ -4,8 +4,6 @@ The file lets nodes find each other while no voter responds. Of any two contacts
 started later was introduced to the other, and its heartbeat introduces it in turn.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final
@@ -35,7 +33,7 @@ def _read(path: Path) -> dict[str, Contact]:
     """
     try:
         return _CONTACTS.decode(path.read_bytes())
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return {}
 
 

@@ -3,8 +3,6 @@
 While the node runs on its grace period, it reports that as a problem, which `meshfold status` shows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

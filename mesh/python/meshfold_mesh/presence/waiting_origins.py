@@ -1,7 +1,5 @@
 """Names the origins that the results of a graph are waiting for."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Container, Iterable

@@ -6,8 +6,6 @@ handler runs, and docs/reference/calls.md is generated from it. No node answers 
 The field `to` of a rule completes the error message `NAME may not ...`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias

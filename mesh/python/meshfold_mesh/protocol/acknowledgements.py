@@ -1,7 +1,5 @@
 """Calls by which consumers acknowledge the stored events that they have processed."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

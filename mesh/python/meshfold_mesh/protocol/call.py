@@ -5,8 +5,6 @@ queries. A request that changes the mesh is rejected if it has an unknown field,
 have restricted the change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property

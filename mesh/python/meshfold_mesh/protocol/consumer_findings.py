@@ -1,7 +1,5 @@
 """The warnings that follow from the voters' records of consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from typing import Final
 

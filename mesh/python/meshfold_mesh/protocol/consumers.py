@@ -5,8 +5,6 @@ also hold a skip, seek or rewind command until a checkpoint of the task includes
 stored in the checkpoint, so only a running task can respond to queries about them.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """The calls with which the owners and the users of routes find each other."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.protocol.access import Access

@@ -1,7 +1,5 @@
 """Calls that read and change application keys in the control log."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

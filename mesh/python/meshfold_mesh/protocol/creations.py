@@ -3,8 +3,6 @@
 The voters record who has created each of them, and when. They outlast the retirement of their author.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Annotated, Final, Literal
 

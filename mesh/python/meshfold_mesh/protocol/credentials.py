@@ -1,7 +1,5 @@
 """Calls with which a member fetches its keys, grants and login from the voters or through a contact."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

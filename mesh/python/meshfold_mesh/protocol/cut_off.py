@@ -5,8 +5,6 @@ readable. The voters therefore record it. The same record ends an ownership, a m
 and the voucher of a writer at another site.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.protocol.call import Record

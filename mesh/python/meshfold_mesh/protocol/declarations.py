@@ -4,8 +4,6 @@ The voters keep one declaration for each route. A writer of a durable route send
 `durable_declare`, and a writer of live routes with `declare_live`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from itertools import islice
 from typing import Annotated, Any, Final, Literal

@@ -1,7 +1,5 @@
 """Calls that list the live members, find a member or route, and compare clocks."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Calls about elections, about who leads a group, and about the candidates of a consumer."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

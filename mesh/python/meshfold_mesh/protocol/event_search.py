@@ -3,8 +3,6 @@
 A search selects by route, trace id or correlation id, or finds the effects of an event.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

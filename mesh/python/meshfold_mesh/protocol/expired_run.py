@@ -1,7 +1,5 @@
 """`ExpiredRun`: lets a reader recognise events that were stored again after they had expired."""
 
-from __future__ import annotations
-
 from meshfold_mesh.base.producer_keys import RunKey
 from meshfold_mesh.protocol.call import Record
 from meshfold_security.stamps import Stamp

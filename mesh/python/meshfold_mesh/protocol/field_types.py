@@ -3,8 +3,6 @@
 A member can send false values, so each type has bounds within which no sum or quotient fails.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final
 

@@ -3,8 +3,6 @@
 Only this module and `consumer_findings` decide what counts as a problem.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Everything that displays totals over several rows computes them here.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

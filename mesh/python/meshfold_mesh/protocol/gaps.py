@@ -1,7 +1,5 @@
 """The gaps in the input of a consumer, and how `meshfold status` describes them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Annotated, Final, Literal

@@ -1,7 +1,5 @@
 """The query for the parts of the gateway file that a node runs. It reveals none of their settings."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.protocol.access import Access, HoldsAnyGrant

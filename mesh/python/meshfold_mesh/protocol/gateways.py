@@ -4,8 +4,6 @@ The leader notifies a node of a new revision. The node fetches it, and reports t
 It starts only files whose digest is in the policy record.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import cached_property
 from typing import Annotated, Any, Final, Literal

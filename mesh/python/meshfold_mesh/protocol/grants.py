@@ -1,7 +1,5 @@
 """Calls that list, show, issue and revoke grants. The id of a grant is its hash in hex."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Final, Literal
 

@@ -5,8 +5,6 @@ does not know its id. One message has the calls of one turn of the caller's even
 outcomes are sent as they become ready, in parts of the response.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Calls that list, rotate and shred key epochs, and fetch the keys of earlier ones."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """The values of `DeclareRoute.delivery` for routes with `latest=True`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("HISTORY_AND_LATEST", "has_snapshots")

@@ -3,8 +3,6 @@
 The report of any other node is trusted only about that node itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Literal
 

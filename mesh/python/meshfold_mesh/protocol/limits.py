@@ -4,8 +4,6 @@ Create a budget with `me.budgets.create(LIMIT)`. The party is the name of a node
 `docs/concepts/security.md` lists every limit of this module.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.budget import Limit

@@ -1,7 +1,5 @@
 """The causes of an event, as a tree. Each node knows the causes of the events that it produced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Final, Literal
 

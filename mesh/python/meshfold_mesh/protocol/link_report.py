@@ -4,8 +4,6 @@
 Its size does not depend on the number of routes.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

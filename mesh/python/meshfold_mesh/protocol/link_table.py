@@ -1,7 +1,5 @@
 """One table of `[links]` in the rules. docs/reference/links.md explains its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import Final

@@ -1,7 +1,5 @@
 """The token of a link, and the introduction that a joining site sends with it."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from typing import Annotated, Final
@@ -52,7 +50,7 @@ class SiteToken(msgspec.Struct, array_like=True):
             if "+" in text or "/" in text:
                 raise ValueError
             token = _TOKEN.decode(base64.urlsafe_b64decode(text[len(PREFIX) :])[CHECK_BYTES:])
-        except (ValueError, msgspec.MsgspecError):
+        except ValueError, msgspec.MsgspecError:
             token = None
         if token is None or token.encode() != text:
             raise ConfigError(

@@ -3,8 +3,6 @@
 Operators and the node that runs the links send most of them to the voters. That node serves the rest.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """The calls of live routes: retained values, recovery after an outage, and lazy payloads."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Queries about the local routes of a node. Only commands on its machine request their events."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -3,8 +3,6 @@
 Ids are in hex.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from typing import Final, Literal

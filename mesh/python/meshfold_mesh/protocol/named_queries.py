@@ -1,7 +1,5 @@
 """Queries by name, for interactive use: `meshfold node query`, and `NodeAdmin.query` in a notebook."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

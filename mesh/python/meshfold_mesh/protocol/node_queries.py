@@ -1,7 +1,5 @@
 """Calls that every node serves, about its graph, its events, its grants and its audit log."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 import msgspec

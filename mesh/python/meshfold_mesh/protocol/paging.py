@@ -3,8 +3,6 @@
 No message grows with the number of routes, because every list of routes is sent in pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Annotated, Final, Protocol, TypeVar
 

@@ -3,8 +3,6 @@
 The subject of an entry has the **hash slot** of its route's owner. A partition has a fixed set of slots.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -3,8 +3,6 @@
 `SignedChange` is the response to every change of the policy.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Generic, TypeVar
 
 import msgspec

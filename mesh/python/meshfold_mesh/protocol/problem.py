@@ -1,7 +1,5 @@
 """The record of something that is wrong in a mesh. All tools display problems in this form."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The calls about producer groups: the nodes that may continue each other's events on a durable route."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """The calls with which an administrator removes a durable route, and its writers learn of that."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.model.address import Address

@@ -3,8 +3,6 @@
 Every query is idempotent.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final, Literal
 

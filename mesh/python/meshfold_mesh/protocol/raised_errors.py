@@ -4,8 +4,6 @@ The caller does not trust the server. It therefore imports nothing and calls no 
 exception classes that are already loaded, and gives them bounded numbers and strings.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Annotated, Any, Final
 

@@ -1,7 +1,5 @@
 """Receipts, with which a client settles fetched jobs on any node, like the receipt handles of Amazon SQS."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable
 from typing import Annotated, Final
@@ -33,7 +31,7 @@ class Receipt(msgspec.Struct, array_like=True):
         """Parse the result of `encode`. Raises `WiringError` if it is malformed."""
         try:
             return _RECEIPT.decode_untrusted(base64.urlsafe_b64decode(text))
-        except (ValueError, FrameRejected):
+        except ValueError, FrameRejected:
             fix = "pass the receipt of a fetched job, unchanged"
             raise WiringError(f"{text!r:.40} is not a receipt", fix=fix, item="receipts") from None
 

@@ -3,8 +3,6 @@
 They are sent as MessagePack inside encrypted frames, at the mesh's format level.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 

@@ -4,8 +4,6 @@ The sender is not trusted, so received values are truncated, and no field can sh
 error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any, Final

@@ -7,8 +7,6 @@ Only the voters assign such a name, and only at the member's request. A replica 
 uses its member's quota, and is retired with it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -7,8 +7,6 @@ Per-route rows are requested in pages (`route_rows`). A node omits the routes wh
 not read.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sized
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The content of the entry by which the voters end the origins of retired nodes and removed sites."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

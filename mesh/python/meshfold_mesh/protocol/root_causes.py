@@ -1,7 +1,5 @@
 """Lists the problems that follow from another one beneath it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The per-route rows of a node's report. Their number grows with the routes, so they come in pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Any, Final, Literal, get_args
 

@@ -4,8 +4,6 @@ The leader stores a statement as an entry of the route, so it crosses each link 
 complete, so a site needs only the newest one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """Calls that show, plan and apply the rules of a mesh."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.protocol.access import Access, Administers

@@ -1,7 +1,5 @@
 """The names that links and other sites have in this mesh."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.model.address import Address

@@ -1,7 +1,5 @@
 """The messages about durable routes that nodes and voters exchange."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, Final, Literal, cast
 

@@ -1,7 +1,5 @@
 """The call with which the node that runs the links learns which routes have new entries."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The query with which a link has the voters check the streams, and learns what its mirrors still have."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The response to `durable_store`: the settings and sizes of the streams."""
 
-from __future__ import annotations
-
 from meshfold_mesh.protocol.call import Record
 
 __all__ = ("StoreSummary", "StreamSummary")

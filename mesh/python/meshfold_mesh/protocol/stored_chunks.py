@@ -1,7 +1,5 @@
 """The query for a chunk of a lazy payload that the broker stores."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated, Final
 

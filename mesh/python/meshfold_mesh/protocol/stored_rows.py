@@ -1,7 +1,5 @@
 """The query with which a writer learns which of its rows the stream has, if the broker may have lost any."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -6,8 +6,6 @@ Invariant: if a writer knew an epoch before it sent an entry, and a position of 
 entry, then the control log has counted the entry, unless the position lists the writer as rejected.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -4,8 +4,6 @@ The rules know a stream by its *alias*. Its name in JetStream changes whenever t
 Sequence numbers and generations of different streams are unrelated.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

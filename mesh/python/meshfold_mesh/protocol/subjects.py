@@ -16,8 +16,6 @@ Invariants: a subject has escaped tokens only, so no name can add a token or a w
 Received subjects are parsed strictly, and rejected as `route` if they are invalid.
 """
 
-from __future__ import annotations
-
 import base64
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
@@ -127,7 +125,7 @@ class Subjects:
         """
         try:
             return bytes.fromhex(subject.split(".", 4)[3])
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             raise FrameRejected("role", "a heartbeat on a subject that names no node") from None
 
     def raft(self, group: str, tag: bytes | None) -> str:

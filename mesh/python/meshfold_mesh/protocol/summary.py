@@ -1,7 +1,5 @@
 """What a node at the low reporting rate says about itself in its heartbeats, to spare it queries."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

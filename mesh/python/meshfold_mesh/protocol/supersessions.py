@@ -6,8 +6,6 @@ voters create these records, and only for a rewind that an operator has requeste
 copied from the route statements of its site.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec

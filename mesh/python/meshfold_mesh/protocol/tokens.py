@@ -1,7 +1,5 @@
 """Calls that create, revoke and list bearer tokens. No message contains the secret of a token."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The spans of a trace, as the nodes retain them. Querying them needs no collector."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Final, Literal
 

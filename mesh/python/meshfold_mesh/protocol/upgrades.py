@@ -1,7 +1,5 @@
 """The calls that show and raise the format level of a mesh. See `meshfold_core.record_codec`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Shortens values to a few characters, for tables of routes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Final

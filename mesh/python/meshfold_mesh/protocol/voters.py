@@ -4,8 +4,6 @@ A `voter_state` is an encoded `VoterState`: signed voter lists, proposals and ce
 which the recipient verifies.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 import msgspec

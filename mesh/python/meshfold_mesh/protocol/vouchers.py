@@ -1,7 +1,5 @@
 """The calls with which the end of a link has its voters issue a voucher or decrypt one."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

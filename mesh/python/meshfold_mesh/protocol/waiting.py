@@ -1,7 +1,5 @@
 """The origins that the results of a pipeline are waiting for, and how commands describe them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Annotated, Final

@@ -1,7 +1,5 @@
 """The query with which a reader learns who a writer is, and which of its entries it was allowed to store."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The response to a `Write`. A write is sent on its route's subject, and is not a `Call`."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from meshfold_core.record_codec import Codec

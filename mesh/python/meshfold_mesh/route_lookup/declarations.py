@@ -1,7 +1,5 @@
 """The lookups of declarations that commands and API servers use."""
 
-from __future__ import annotations
-
 from meshfold_mesh.rpc.declared_routes import (
     ask_voters,
     declaration_for_reading,

@@ -3,8 +3,6 @@
 A result is incomplete if a node did not respond, so "not found" must not be reported as certain in that case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from meshfold_core.errors import ConfigError, MeshfoldError, TransportTimeout

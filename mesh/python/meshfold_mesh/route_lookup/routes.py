@@ -1,7 +1,5 @@
 """The routes of a mesh: their declarations, and which nodes use them."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 

@@ -1,7 +1,5 @@
 """Enforces the `Access` that each call declares."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias, assert_never
 

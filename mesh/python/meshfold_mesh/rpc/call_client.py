@@ -4,8 +4,6 @@ A request is retried only if its function has not run. Either the server confirm
 when the server is not connected. The calls of one turn of the event loop share a message to each server.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field

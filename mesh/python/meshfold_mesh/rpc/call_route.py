@@ -1,7 +1,5 @@
 """Declares request-response calls between nodes, in the same way as `route` declares events."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from types import UnionType
 from typing import Any, Generic, TypeVar, overload

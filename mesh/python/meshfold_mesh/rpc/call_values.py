@@ -1,7 +1,5 @@
 """What both ends of a call share: the wire format of its values, and its deadline."""
 
-from __future__ import annotations
-
 import math
 import time
 from contextvars import ContextVar

@@ -8,8 +8,6 @@ A node whose heartbeats are rejected because of their timestamps is also queried
 the local one is wrong. Queries are less frequent while the timestamps of the heartbeats agree.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import islice
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Reads are linearizable, because the responding voter proves that it is the leade
 retrying it after a lost response does not apply it twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping

@@ -1,7 +1,5 @@
 """Looks up the declarations of routes, which the voters keep."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable
 from typing import Any, Final, Protocol
@@ -89,7 +87,7 @@ async def declaration_for_reading(node: Asking, address: Address) -> DeclaredRou
     """
     try:
         return (await look_up(node, address)).declared
-    except (NoQuorum, NotLeader, TransportTimeout):
+    except NoQuorum, NotLeader, TransportTimeout:
         page = await ask_voters(node, DECLARATION_LIST, ListDeclarations(pattern=address.text))
         if not page.routes:
             raise

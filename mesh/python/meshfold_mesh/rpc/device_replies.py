@@ -1,7 +1,5 @@
 """Correlates write requests with the acknowledgements, reports and errors of a device."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -1,7 +1,5 @@
 """Leader election: lets a node become the leader, and reports who the leader is."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -248,7 +246,7 @@ class Election:
         while True:
             try:
                 leader = await self._electorate().current(self._name)
-            except (TransportTimeout, TransportClosed, NoQuorum, NotLeader):
+            except TransportTimeout, TransportClosed, NoQuorum, NotLeader:
                 leader = None
             if first or leader != last:
                 first = False

@@ -3,8 +3,6 @@
 Calls, write requests and payload fetches for other sites go through that node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

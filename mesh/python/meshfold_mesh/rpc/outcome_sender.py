@@ -1,7 +1,5 @@
 """`OutcomeSender`: responds to the calls of one message, so that a slow call delays no other."""
 
-from __future__ import annotations
-
 import asyncio
 
 from meshfold_mesh.protocol.invocations import (

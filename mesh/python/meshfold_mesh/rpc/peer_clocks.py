@@ -3,8 +3,6 @@
 An estimate is never ahead of the other clock, unless that clock was set back after it was read.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from meshfold_core.bounded_dict import BoundedDict

@@ -5,8 +5,6 @@ a response, which is an `ErrorRecord` for an error. A response is sent only to t
 this node may publish on subjects that the sender may not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Generic, TypeVar

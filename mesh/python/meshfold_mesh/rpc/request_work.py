@@ -4,8 +4,6 @@ The work is counted from the messages, in units of roughly a microsecond of CPU 
 budget first delays a member's requests. They are rejected only if the member keeps sending more.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

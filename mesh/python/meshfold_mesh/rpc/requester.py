@@ -12,8 +12,6 @@ unencrypted record of the new key (WR1), and the query is sent again. Heartbeats
 but a node that was offline has missed them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Serves the queries that other nodes send to this node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ Decoding has already validated the structure of a response. A response must also
 may contain only routes that the sender's grants allow. `Requester.ask` checks every response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import lru_cache
 from typing import Final, cast

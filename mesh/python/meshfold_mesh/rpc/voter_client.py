@@ -1,7 +1,5 @@
 """Sends queries to the voters. It discovers their leader through redirects, and caches it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final
@@ -155,7 +153,7 @@ class VoterClient:
                 if redirect == redirects:
                     self._voter_list.ask()
                     raise
-            except (TransportTimeout, NoQuorum):
+            except TransportTimeout, NoQuorum:
                 # The command may or may not have been executed, so the caller decides whether to retry.
                 self._voter_list.ask()
                 self._current += 1

@@ -1,7 +1,5 @@
 """Queries the voters in turn until one responds, even during an election or while a voter is down."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic

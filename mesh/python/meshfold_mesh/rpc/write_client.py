@@ -4,8 +4,6 @@ Each request has a deadline on its owner's clock, so it is never accepted after 
 waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ in the order in which they were sent. A rejected request changes nothing. No req
 deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

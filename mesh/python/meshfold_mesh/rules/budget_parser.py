@@ -1,7 +1,5 @@
 """Parses the table `budgets` of a role or a link."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ A check applies to the nodes, so their other roles count too. It ignores that ev
 its own name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple

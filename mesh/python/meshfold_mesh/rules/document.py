@@ -1,7 +1,5 @@
 """Type-checked access to the values of a `rules.toml`. Every error names its line."""
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 from collections.abc import Collection, Generator

@@ -3,8 +3,6 @@
 Only gateways validate these files, so whatever cannot be read here is omitted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -61,7 +59,7 @@ def _published(path: str, text: str) -> Iterator[tuple[list[str], SchemaNotation
     parse = json.loads if path.lower().endswith(".json") else tomllib.loads
     try:
         file = msgspec.convert(parse(text.removeprefix("\ufeff")), _File)
-    except (ValueError, RecursionError, msgspec.ValidationError):
+    except ValueError, RecursionError, msgspec.ValidationError:
         return
     written = [source.get("into") for source in file.sources.values()]
     written += [connection.get("sink") for connection in file.connections]

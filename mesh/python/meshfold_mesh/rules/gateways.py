@@ -4,8 +4,6 @@ An exact name in `[nodes]` or `[variables]` takes precedence over a name with `*
 error, so the order of the file never matters.
 """
 
-from __future__ import annotations
-
 import math
 import posixpath
 import re

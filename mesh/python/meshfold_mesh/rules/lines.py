@@ -3,8 +3,6 @@
 The standard library's parser reports lines only for syntax errors.
 """
 
-from __future__ import annotations
-
 import bisect
 import tomllib
 from typing import Any
@@ -44,6 +42,6 @@ def _at(document: Any, place: Place) -> object:
     try:
         for step in place:
             document = document[step]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return None
     return document

@@ -1,7 +1,5 @@
 """Parses the tables of `[links]`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final

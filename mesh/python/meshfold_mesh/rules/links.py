@@ -1,7 +1,5 @@
 """The capabilities that a table of `[links]` gives the link nodes, and how a plan describes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parses `rules.toml`. Every error names its line."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A node owns the routes under its name, so no node may have one of these names.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.errors import ConfigError

@@ -1,7 +1,5 @@
 """The roles of a mesh, the nodes that have them, and the grants that follow from them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The table `[secrecy]`, which names the routes that may have a weaker secrecy than `sealed`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.errors import GrantDenied

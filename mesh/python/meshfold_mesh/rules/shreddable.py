@@ -1,7 +1,5 @@
 """The table `[shreddable]`, which names the routes whose keys can be erased."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The table `[streams]`, which gives patterns of durable routes a JetStream stream of their own."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import dataclass

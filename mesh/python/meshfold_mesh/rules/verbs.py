@@ -4,8 +4,6 @@ Users write a route as `OWNER/FAMILY/STREAM`, and the verb determines which addr
 written in full, as Meshfold prints it, only if a program has chosen its plane or layer.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, Literal, get_args
 

@@ -3,8 +3,6 @@
 The journal saves each `Channel` in the same transaction as its bundles.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

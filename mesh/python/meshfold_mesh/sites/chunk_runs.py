@@ -4,8 +4,6 @@ A reader buffers only a few incomplete batches. With `newest_first`, a run there
 only as a whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

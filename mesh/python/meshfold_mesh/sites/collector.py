@@ -3,8 +3,6 @@
 Each frame is verified, paired with a voucher and deduplicated. Original frames are never decrypted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

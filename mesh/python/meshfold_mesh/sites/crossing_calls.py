@@ -5,8 +5,6 @@ allow the calling site, and then sends the request into its own mesh with the re
 these values in plaintext.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ It performs no I/O on the network: callers pass in messages and the current time
 it returns.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from itertools import groupby, islice

@@ -4,8 +4,6 @@ They travel as RPC messages alongside the events. A request is sent only once. I
 the caller's deadline, regardless of the wall clocks and of how long the relay delays it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 The exporter also notifies producers when the remote site has confirmed their events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

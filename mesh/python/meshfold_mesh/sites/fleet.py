@@ -4,8 +4,6 @@ A link restarts when its table or its site changes. Neither a restart nor a fail
 others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

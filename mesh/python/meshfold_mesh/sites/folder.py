@@ -4,8 +4,6 @@ The folder contains no secrets and needs no backup: the voters hold the link's c
 journal is refilled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -4,8 +4,6 @@ A site is asked only until it can read this release's newest level and this mesh
 a link carries no such messages between upgrades.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

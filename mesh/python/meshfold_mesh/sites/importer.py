@@ -1,7 +1,5 @@
 """Stores the bundles of an incoming channel in a mirror, and stores them again if the broker loses them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -7,8 +7,6 @@ names a lagging route passes the debt on to that route, whose readers are the on
 Invariant: the batches of one origin are stored one at a time, so each statement is the newest.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable

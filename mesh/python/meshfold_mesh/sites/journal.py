@@ -1,7 +1,5 @@
 """The SQLite journal of one end of a link: its bundles, and the offsets of each channel."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import time

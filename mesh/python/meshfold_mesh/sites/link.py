@@ -1,7 +1,5 @@
 """A running link to one site: its endpoint, and an exporter or importer for each route."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace

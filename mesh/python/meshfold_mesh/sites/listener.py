@@ -1,7 +1,5 @@
 """The server of a direct link: a nats-server that one end runs, and that carries only that link."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

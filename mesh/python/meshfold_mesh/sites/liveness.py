@@ -4,8 +4,6 @@ Any packet from the peer proves that it is alive. A "call" is a keepalive probe:
 back off the longer the link is idle or the peer is offline.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("CALL_INTERVALS_MAX", "SILENT_INTERVALS", "Liveness")

@@ -1,7 +1,5 @@
 """The messages that the two ends of a link exchange, encoded as MessagePack."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from typing import Annotated, Any, Final, NamedTuple, cast

@@ -5,8 +5,6 @@ continuously, so that they continue when the budget is spent. The allowance is a
 so an overdraft always shrinks and events get the rest.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Final, NamedTuple
 

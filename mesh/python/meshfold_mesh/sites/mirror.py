@@ -3,8 +3,6 @@
 The payloads of its frames go into the batch's payload section, so a metadata reader never receives them.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

@@ -5,8 +5,6 @@ channels. The importer therefore records where it has stored its own events, and
 entry that the voters retain.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ For this site's routes, that is a position in its store. For forwarded routes, i
 incoming link has stated in their mirrors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final, NamedTuple

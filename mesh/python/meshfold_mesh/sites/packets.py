@@ -3,8 +3,6 @@
 Packets carry and acknowledge the segments of a stream.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """The dependencies that this package takes from a running node, and factories for merges and exporters."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ A reading is already stale when it arrives, by however long the relay delayed it
 with it can therefore be early, but never late.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

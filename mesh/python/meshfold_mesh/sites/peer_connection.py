@@ -4,8 +4,6 @@
 both discard the messages in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ adds the site name to each route, so this mesh's grants on those routes decide w
 is sent only once, and never waits for an offline site.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Writes incoming bundles to the journal, in order and exactly once, and responds to offers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

@@ -3,8 +3,6 @@
 They are separate from the login at the site's own broker.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

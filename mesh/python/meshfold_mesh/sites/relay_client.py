@@ -4,8 +4,6 @@ One client serves either all sites that have joined one of this site's links, or
 joined.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from functools import partial

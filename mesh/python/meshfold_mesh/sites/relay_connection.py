@@ -5,8 +5,6 @@ subject `mflink.INVITER.a.JOINER`, and messages to the joining end use `b` in pl
 hashes of the ends' keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -4,8 +4,6 @@ The other site may remove only these from its mirror, and neither end can read a
 site know which entries it includes, so the exporter translates their numbers into those of bundles.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reports and verifies the state of a link from its folder, whether the link is running or not."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final, Literal
 

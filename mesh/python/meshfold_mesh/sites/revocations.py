@@ -6,8 +6,6 @@ mirror. Any later event from that producer is rejected. The same holds for the e
 vouched for.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -3,8 +3,6 @@
 They are not persisted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The rules of one end of a link: which routes it sends and accepts, and within which limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """Runs an `Endpoint` on a relay connection, and drives its timers. It does not depend on a mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

@@ -4,8 +4,6 @@ The connection delivers fragments and offers in order. If the receipt for a late
 bundle, the receiver therefore did not accept it, and it is sent again.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Callable

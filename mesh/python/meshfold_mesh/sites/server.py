@@ -4,8 +4,6 @@ Any other node whose name begins with `link-` is a standby. A leader without a s
 voters are unavailable, because no node can replace it, and the other sites should learn what is wrong here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

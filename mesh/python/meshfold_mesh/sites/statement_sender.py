@@ -4,8 +4,6 @@ A statement names a position at home, and for each route the number of bundles t
 there. Only the numbers that have changed in this conversation are sent, and only after bundles.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A collector cannot tell a quiet route from one whose entries are still on their 
 can, because it counts all entries in the order of the stream. It is queried only after an entry was read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable

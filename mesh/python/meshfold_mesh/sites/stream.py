@@ -5,8 +5,6 @@ only when the peer acknowledges a later packet without it. A path that is merely
 no retransmissions.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The window is the number of bytes acknowledged during one round trip plus a smal
 path has spare capacity. On a saturated path, only the margin is queued ahead of the next urgent message.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

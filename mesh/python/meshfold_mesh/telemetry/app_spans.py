@@ -7,8 +7,6 @@ so that `publish`, `call` and the application's own spans continue its trace.
 A span has the type of an exception, but never its text, which may contain a value.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ the sender's inbox (NATS message tracing, ADR-41). Reports are not signed, so th
 limited, and they are used only for spans.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time
@@ -106,7 +104,7 @@ class BrokerHops:
         try:
             frame = self._frames[message.subject]
             report = msgspec.json.decode(message.data, type=_Report)
-        except (KeyError, ValueError, RecursionError, msgspec.DecodeError):
+        except KeyError, ValueError, RecursionError, msgspec.DecodeError:
             self.ignored += 1
             return
         hop = report.request.header.hop[0][:TEXT_CHARS_MAX]

@@ -4,8 +4,6 @@ Each request fetches the nodes' reports from their event loops. A loop that does
 is considered stuck: `/livez` fails, so that an orchestrator restarts the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

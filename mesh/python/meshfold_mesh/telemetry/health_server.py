@@ -7,8 +7,6 @@ There is no authentication. On loopback, the Host header must also name loopback
 from a web page.
 """
 
-from __future__ import annotations
-
 import io
 import ipaddress
 import socket

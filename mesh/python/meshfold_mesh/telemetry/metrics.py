@@ -4,8 +4,6 @@ All labels have a bounded number of values. Routes and members beyond `SERIES_MA
 Ids and subjects are never labels.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import Counter, defaultdict

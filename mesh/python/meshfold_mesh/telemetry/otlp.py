@@ -5,8 +5,6 @@ costs ten times as much per span. They go to the span processors of the process'
 SDK's exporters get them directly, because its batch processor drops spans without counting them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

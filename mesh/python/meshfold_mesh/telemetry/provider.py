@@ -1,7 +1,5 @@
 """Finds the tracer provider of the application. OpenTelemetry is used only if the process has imported it."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Any

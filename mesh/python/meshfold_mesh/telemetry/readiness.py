@@ -6,8 +6,6 @@ rejected, so that a rolling update stops at the first such node. Other problems 
 page, because taking the node out of service would not solve them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal

@@ -5,8 +5,6 @@ times a second, so that Python does no per-event work. Lost spans are counted wh
 ring buffer, here, and at the collector.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter

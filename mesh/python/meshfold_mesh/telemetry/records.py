@@ -1,7 +1,5 @@
 """Creates the span records that the engine does not."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_core.kernel.tracing import SpanRecord

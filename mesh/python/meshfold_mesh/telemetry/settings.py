@@ -3,8 +3,6 @@
 The SDK of OpenTelemetry reads all other `OTEL_*` variables. A setting that cannot be honoured is a warning.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

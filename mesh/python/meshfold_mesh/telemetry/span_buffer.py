@@ -3,8 +3,6 @@
 `SpanBuffer` is thread-safe. Every queue is bounded, and every dropped record is counted.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Generator

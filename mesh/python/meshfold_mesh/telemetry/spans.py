@@ -19,8 +19,6 @@
 Span names contain routes, never subjects or ids, so that there are few different names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

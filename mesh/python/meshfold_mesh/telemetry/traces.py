@@ -1,7 +1,5 @@
 """Builds traces for the `trace` query from the records that a node retains. No collector is needed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import cast
 

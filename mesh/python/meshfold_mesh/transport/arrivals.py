@@ -1,7 +1,5 @@
 """Measures head-of-line blocking: how long recent messages took to arrive, and so delayed later ones."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

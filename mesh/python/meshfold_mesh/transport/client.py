@@ -6,8 +6,6 @@ and the test that demonstrates it. Unless another file is named, that test is in
 an upgrade, delete the override.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -406,7 +404,7 @@ class HardenedClient(Client):
             return False
         try:
             _run_now(self.publish(subject, data, reply, dict(headers) if headers else None))
-        except (errors.ConnectionClosedError, errors.OutboundBufferLimitError, errors.MaxPayloadError):
+        except errors.ConnectionClosedError, errors.OutboundBufferLimitError, errors.MaxPayloadError:
             return False
         return True
 
@@ -543,7 +541,7 @@ class HardenedClient(Client):
         step_s = self.options["connect_timeout"]
         try:
             await super()._process_connect_init()
-        except (OSError, MeshfoldError):
+        except OSError, MeshfoldError:
             raise
         except (ValueError, TypeError, msgspec.ValidationError) as error:
             raise errors.Error(f"an invalid INFO message: {error}") from None

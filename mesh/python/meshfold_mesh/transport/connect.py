@@ -1,7 +1,5 @@
 """Connects to a server that may not be running yet."""
 
-from __future__ import annotations
-
 import asyncio
 
 from meshfold_core.concurrency.scope import Scope

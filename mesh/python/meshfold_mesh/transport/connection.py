@@ -3,8 +3,6 @@
 `NatsTransport` replaces it when its login expires or its permissions change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

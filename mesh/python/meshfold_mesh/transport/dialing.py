@@ -1,7 +1,5 @@
 """How a connection reaches its server: timeouts, backoff, the address, and the optional HTTP proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import ipaddress
@@ -130,7 +128,7 @@ async def ask_proxy(
     writer.write("\r\n".join([*lines, "", ""]).encode())
     try:
         answer = await reader.readuntil(b"\r\n\r\n")
-    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+    except asyncio.IncompleteReadError, asyncio.LimitOverrunError:
         raise ConnectionError("the proxy gives no HTTP answer") from None
     status = answer.partition(b"\r\n")[0].partition(b" ")[2].decode("ascii", "replace")
     if not status.startswith("2"):

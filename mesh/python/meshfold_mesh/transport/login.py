@@ -1,7 +1,5 @@
 """Logins for a NATS server: JWT and key, creds file, user and password, token, nkey, TLS."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json
@@ -129,7 +127,7 @@ def _claims(jwt: str) -> dict[str, Any]:
     try:
         body = jwt.split(".")[1]
         claims = json.loads(base64.urlsafe_b64decode(body + "=" * (-len(body) % 4)))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return {}
     return claims if isinstance(claims, dict) else {}
 

@@ -1,7 +1,5 @@
 """The NATS transport: a connection, and a supervisor that replaces it before its login expires."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """A timeout for a server response that may be queued behind bulk data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The server on the node's own machine comes first. Otherwise, losing one machine 
 voter on another machine, and the majority would be lost.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Sequence
@@ -42,6 +40,6 @@ def is_own_address(host: str, *, resolve: bool = False) -> bool:
         family, kind, *_, address = socket.getaddrinfo(host, 0, flags=flags)[0]
         with socket.socket(family, kind) as probe:
             probe.bind(address)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True

@@ -1,7 +1,5 @@
 """The versions of nats-server that Meshfold accepts."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("SUPPORTED_VERSIONS", "too_old")

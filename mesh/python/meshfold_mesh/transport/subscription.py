@@ -1,7 +1,5 @@
 """A subscription that can move to another connection without losing or duplicating a message."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 Replaced files are used from the next connect on.
 """
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 
@@ -63,7 +61,7 @@ class TlsFiles:
 
         try:
             certificate = x509.load_pem_x509_certificate(Path(self._cert).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return int(certificate.not_valid_before_utc.timestamp()), int(
             certificate.not_valid_after_utc.timestamp()

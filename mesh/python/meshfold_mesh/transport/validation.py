@@ -1,7 +1,5 @@
 """Checks NATS subjects and headers."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -10,8 +10,6 @@ epochs. A second digest covers the shredded epochs.
 - Nothing is deleted before the new backup is on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

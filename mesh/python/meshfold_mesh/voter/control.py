@@ -1,7 +1,5 @@
 """A voter's control log, and the components that store policy, members and elections in it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

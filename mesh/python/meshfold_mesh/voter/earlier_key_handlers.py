@@ -1,7 +1,5 @@
 """Serves the keys of past epochs, one route and epoch at a time."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope

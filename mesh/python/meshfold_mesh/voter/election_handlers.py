@@ -1,7 +1,5 @@
 """Serves the queries about elections."""
 
-from __future__ import annotations
-
 from meshfold_consensus import Busy, Leadership, LeaseHolder, check_lease
 from meshfold_consensus.elections import Elections
 from meshfold_mesh.member.context import Context

@@ -3,8 +3,6 @@
 Voters on one machine have separate folders.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The voter confirms the voter list, and collects the other voters' confirmations.
 and no decision of the log, so it works even after every issuer has expired.
 """
 
-from __future__ import annotations
-
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode

@@ -3,8 +3,6 @@
 Changes require KEY_ADMIN, and are made by `PolicyStore`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Final

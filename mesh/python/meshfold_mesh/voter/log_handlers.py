@@ -6,8 +6,6 @@ KEY_ADMIN on that address allows deleting keys. The mesh's own keys (members, gr
 with KEY_ADMIN on `>`, and can be changed only by their dedicated commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from dataclasses import dataclass

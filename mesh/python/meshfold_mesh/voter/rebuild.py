@@ -8,8 +8,6 @@ The log is replaced atomically, and then the voter list. After a crash between t
 the list in its log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -8,8 +8,6 @@ Invariant: no private key of the old folder can sign or decrypt anything new, be
 been stolen with the root key.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ The roster exists only in the memory of the leading voter. Candidates report sev
 leader rebuilds it quickly.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from meshfold_consensus.elections import Elections

@@ -4,8 +4,6 @@ The announcements are in the control log, so they also count while a member is o
 part of the policy record, which a majority of the voters signs and every node saves.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -3,8 +3,6 @@
 It proposes a voter list that is signed with the root key, and polls until that list is in force.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable

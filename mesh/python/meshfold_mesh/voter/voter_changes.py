@@ -11,8 +11,6 @@
 Every step can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

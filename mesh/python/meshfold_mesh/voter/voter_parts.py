@@ -1,7 +1,5 @@
 """`VoterParts`: what a node hands to its voter."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from meshfold_mesh.live.bridges import Bridges

@@ -1,7 +1,5 @@
 """Turns a running node into a voter, or back into an ordinary member, according to the voter list."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Final
 
@@ -168,7 +166,7 @@ class VoterRole:
             await self.services.listen()
             if self._started:
                 await self.services.start()
-        except (MeshfoldError, OSError):
+        except MeshfoldError, OSError:
             await self._close_services()
             raise
 

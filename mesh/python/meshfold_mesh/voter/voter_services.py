@@ -1,7 +1,5 @@
 """The services that run only on a voter: the control log, its handlers, joins and logins."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

@@ -1,7 +1,5 @@
 """`meshfold node api`: run a node that serves the HTTP API."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Starts the HTTP API for `meshfold node api`, `meshfold node run --app api` and `meshfold up --api`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING

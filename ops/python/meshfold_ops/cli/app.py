@@ -3,8 +3,6 @@
 Commands import heavy modules only when they run, which keeps `--help` fast.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`meshfold node audit`: show the audit logs of nodes."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """`meshfold status --flow`: check that every event is accounted for at every reader."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from typing import TYPE_CHECKING, NoReturn

@@ -1,7 +1,5 @@
 """`meshfold voter backup` and `meshfold voter restore`: save and restore the state of a voter."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`meshfold call`: call a function that a node serves."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Annotated, Any
 

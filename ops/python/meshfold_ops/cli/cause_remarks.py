@@ -1,7 +1,5 @@
 """Says why a tree of causes is incomplete, in the same words for the terminal and for an exported trace."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.protocol.lineage import Cause, Missing

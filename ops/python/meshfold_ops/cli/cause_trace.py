@@ -4,8 +4,6 @@ These spans measure no work. They have their own service, so that they distort n
 nodes nor the graph of their dependencies.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The result type of the checks that `meshfold status --checks` runs."""
 
-from __future__ import annotations
-
 from meshfold_mesh.protocol.call import Record
 
 __all__ = ("CheckResult", "check")

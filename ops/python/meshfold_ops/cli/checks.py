@@ -1,7 +1,5 @@
 """The list of checks that `meshfold status --checks` runs, and the checks of the local machine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """`meshfold completion`: shell completion of commands and options."""
 
-from __future__ import annotations
-
 import os
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """The `--yes` option, which every command that can lose events or state requires."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

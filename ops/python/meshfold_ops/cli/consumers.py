@@ -1,7 +1,5 @@
 """`meshfold consumer`: inspect consumers, change their offsets, and manage their dead letters."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`meshfold control`: list and delete the keys of applications in the control log."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

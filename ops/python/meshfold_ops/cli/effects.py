@@ -1,7 +1,5 @@
 """`meshfold why --effects`: print the downstream lineage of an event as a tree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NoReturn
 

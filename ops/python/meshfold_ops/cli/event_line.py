@@ -1,7 +1,5 @@
 """How `meshfold why` prints one event."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """`meshfold status --exceptions`: show the recent exceptions of application code on all nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NoReturn
 

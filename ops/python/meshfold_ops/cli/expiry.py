@@ -1,7 +1,5 @@
 """`meshfold status --expiry`: list the credentials and keys that expire, and who renews them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final, Literal, NoReturn

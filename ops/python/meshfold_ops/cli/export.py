@@ -1,7 +1,5 @@
 """`meshfold route export`: write the stored events of a time range to a file."""
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import asdict

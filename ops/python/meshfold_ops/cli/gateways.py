@@ -1,7 +1,5 @@
 """Command support for gateways, which are network files with routes, sources or sinks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """`meshfold grant`: issue, list, show, attenuate, revoke and explain grants."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from dataclasses import replace
@@ -271,7 +269,7 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
         try:
             caveats.append(Caveat(kinds[name], (int(value),)))
             encode_caveats((caveats[-1],))
-        except (KeyError, ValueError, FrameRejected):
+        except KeyError, ValueError, FrameRejected:
             raise ConfigError(
                 f"{text!r} is not a caveat",
                 fix="use events/s=N, bytes/s=N, open-bytes=N or since-ms=N",

@@ -3,8 +3,6 @@
 The command runs every few seconds and must work without extras, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import http.client
 from pathlib import Path
 from typing import Annotated, Any, Final

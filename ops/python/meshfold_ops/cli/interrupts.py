@@ -1,7 +1,5 @@
 """Reliable handling of Ctrl-C during imports."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Generator
 from contextlib import contextmanager

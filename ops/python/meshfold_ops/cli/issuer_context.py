@@ -1,7 +1,5 @@
 """Finds the issuer for commands that create grants or join tokens."""
 
-from __future__ import annotations
-
 import os
 
 from meshfold_core.errors import ConfigError

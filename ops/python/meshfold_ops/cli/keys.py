@@ -1,7 +1,5 @@
 """`meshfold key`: list, rotate and shred key epochs."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Annotated
 

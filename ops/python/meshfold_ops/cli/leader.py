@@ -1,7 +1,5 @@
 """`meshfold control leader`: show the leader of a group, or make it step down."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Annotated
 

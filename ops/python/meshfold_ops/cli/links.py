@@ -1,7 +1,5 @@
 """`meshfold link`: link this mesh to other sites. The rules define which routes a link carries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """`meshfold init`, `invite`, `join` and `node run`: create a mesh, add nodes and run them."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -3,8 +3,6 @@
 Each check is a pure function of the state that `inspect_mesh` collects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 A result is incomplete if a node did not respond, so these commands list such nodes and exit with 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from meshfold_core.model.registry import ExitCode

@@ -3,8 +3,6 @@
 The endpoint shows listeners and feature flags, which clients cannot see.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 from collections.abc import Mapping

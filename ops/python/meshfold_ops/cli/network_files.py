@@ -3,8 +3,6 @@
 A network file contains no code. Custom actors come only from the modules that `--actors` lists.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`meshfold network run`: runs a loaded network, and prints its values and reports."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

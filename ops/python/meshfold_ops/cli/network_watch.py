@@ -3,8 +3,6 @@
 The metrics come from ordinary graph queries, so the user's grants apply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """`meshfold network`: run, check, probe, draw, watch and import networks of actors and gateways."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

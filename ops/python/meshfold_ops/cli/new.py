@@ -1,7 +1,5 @@
 """`meshfold new`: create a project from the files in `app_template` or `gateway_template`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`meshfold node run`: join the mesh if needed, then run the node until a signal stops it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """`meshfold node ls`, `approve`, `retire`, `accept`, `rm` and `decide`: manage the members of a mesh."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Final

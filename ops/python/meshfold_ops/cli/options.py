@@ -1,7 +1,5 @@
 """Options shared by commands, and the decorator `on_mesh` for commands that run on a mesh."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

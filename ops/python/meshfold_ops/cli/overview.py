@@ -1,7 +1,5 @@
 """The list of commands in `--help`, and the advice for a command that does not exist."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`meshfold pack`: build, inspect, load, list and remove packs. None of these commands needs a mesh."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 

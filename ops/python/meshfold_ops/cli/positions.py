@@ -1,7 +1,5 @@
 """Parses the options that take a position."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from meshfold_core.errors import ConfigError, WiringError

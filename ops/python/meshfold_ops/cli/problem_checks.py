@@ -3,8 +3,6 @@
 Each problem appears in exactly one check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 

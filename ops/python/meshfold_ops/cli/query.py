@@ -1,7 +1,5 @@
 """`meshfold node query`: send any graph query to one node or to all."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated

@@ -3,8 +3,6 @@
 Queues are consumers, so `meshfold consumer` lists them and manages their dead letters.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`meshfold voter recover`: truncate a control log at its damaged end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

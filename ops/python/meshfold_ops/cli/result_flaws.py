@@ -1,7 +1,5 @@
 """What `meshfold why` says about a stored result besides its causes: gaps, late events and missing rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

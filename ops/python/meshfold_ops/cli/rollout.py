@@ -1,7 +1,5 @@
 """The gateway files in `meshfold rules plan` and `apply`: what changes, and what each node does with it."""
 
-from __future__ import annotations
-
 import asyncio
 import difflib
 import json

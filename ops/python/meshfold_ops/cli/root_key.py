@@ -1,7 +1,5 @@
 """The commands of `meshfold voter` that prepare for the theft of the root key, and recover from it."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

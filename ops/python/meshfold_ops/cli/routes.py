@@ -1,7 +1,5 @@
 """`meshfold route`: list and inspect routes, and read and publish events with the user's grants."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -551,7 +549,7 @@ async def _require_still_live(node: Node, r: Route[Any]) -> None:
     try:
         async with asyncio.timeout(CHECK_S):
             lookup = await look_up(node, r.addr)
-    except (TimeoutError, NoQuorum, NotLeader, TransportTimeout):
+    except TimeoutError, NoQuorum, NotLeader, TransportTimeout:
         # A live route does not need the voters.
         return
     lookup.require_no_waiting_consumer(r.text)

@@ -1,7 +1,5 @@
 """`meshfold rules plan`, `apply` and `export`: manage the rules of a mesh as a file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

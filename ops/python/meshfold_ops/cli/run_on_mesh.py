@@ -1,7 +1,5 @@
 """Connects a short-lived node to the mesh, and runs the operation of a command with it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """`meshfold node install`: run a node and a NATS server under systemd."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`meshfold status`: nodes, leaders and problems of a mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

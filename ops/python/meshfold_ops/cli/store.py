@@ -1,7 +1,5 @@
 """`meshfold store`: show the storage usage of nodes, set their quotas, and copy the store."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

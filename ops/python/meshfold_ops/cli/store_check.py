@@ -1,7 +1,5 @@
 """The JetStream check of `meshfold status --checks`: the failures that stored events survive."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -66,7 +64,7 @@ async def inspect_store(node: Node) -> StoreState:
         return StoreState(error)
     try:
         return StoreState(summary, await _server_config(node.admin.context))
-    except (MeshfoldError, ValueError):
+    except MeshfoldError, ValueError:
         return StoreState(summary)
 
 

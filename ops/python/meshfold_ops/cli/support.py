@@ -1,7 +1,5 @@
 """Functions shared by all commands: durations, output, logs and exit codes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """`meshfold token`: manage the bearer tokens of the HTTP API."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated
 

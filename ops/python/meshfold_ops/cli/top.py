@@ -1,7 +1,5 @@
 """`meshfold route top`: rate, credit, lag and drops of the routes of a mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

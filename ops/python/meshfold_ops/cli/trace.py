@@ -1,7 +1,5 @@
 """`meshfold why --spans`: show a trace from the spans that the nodes retain, without a collector."""
 
-from __future__ import annotations
-
 import re
 from typing import NoReturn
 

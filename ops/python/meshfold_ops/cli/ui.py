@@ -1,7 +1,5 @@
 """`meshfold ui` and `meshfold up --ui`: the web console."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

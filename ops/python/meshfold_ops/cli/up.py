@@ -1,7 +1,5 @@
 """`meshfold up`: run a complete mesh on this machine. The implementation is in the `demo` package."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """The text of `meshfold up --tour`, which tells a newcomer what the demo has just done."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import textwrap

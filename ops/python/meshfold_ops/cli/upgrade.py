@@ -1,7 +1,5 @@
 """`meshfold upgrade`: upgrade the folders of 0.4, and show and raise the format level of a mesh."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final

@@ -1,7 +1,5 @@
 """`meshfold voter`: change the set of voters, recover from a lost majority, and set the grace period."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Awaitable, Callable
 from pathlib import Path

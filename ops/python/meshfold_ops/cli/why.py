@@ -1,7 +1,5 @@
 """`meshfold why`: print the upstream lineage of an event as a tree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn

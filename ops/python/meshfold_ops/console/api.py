@@ -4,8 +4,6 @@ Static files are public, while feeds and actions require a session. The session 
 Authorization header, because a browser would also send a cookie to every other server on this machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Container
 from http import HTTPStatus

@@ -3,8 +3,6 @@
 They use the same queries as `meshfold consumer ls` and `meshfold consumer show`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping, Sequence

@@ -3,8 +3,6 @@
 They use the same queries as `meshfold consumer`, so the consumer's node checks the user's permissions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import Final

@@ -4,8 +4,6 @@ The engine counts the events that enter and leave an operator, but not those bet
 only where the stages in between emit one event for each that they receive, and are unknown otherwise.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Each time bucket keeps its minimum and maximum, so that spikes stay visible. Pro
 events have extremes of their own, so that they stay visible too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

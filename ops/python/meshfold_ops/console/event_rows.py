@@ -1,7 +1,5 @@
 """Converts events to table rows, with one cell per field, and to chart points."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, Literal, cast
@@ -120,6 +118,6 @@ def _picture(event: Event[Any]) -> str | None:
         from meshfold_core.model.pictures import picture_of
 
         return picture_of(event)
-    except (ImportError, MeshfoldError):
+    except ImportError, MeshfoldError:
         # The text of the row says what is wrong.
         return None

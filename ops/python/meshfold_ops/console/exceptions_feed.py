@@ -3,8 +3,6 @@
 A node is queried only when the counters in its report show new exceptions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Sequence

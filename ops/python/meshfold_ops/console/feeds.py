@@ -3,8 +3,6 @@
 Each one is a query to the mesh, which the responding node checks against the user's grants.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -3,8 +3,6 @@
 It reads the whole time range, but keeps only the newest events and a downsampled chart, so memory is bounded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import AsyncGenerator

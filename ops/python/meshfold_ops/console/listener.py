@@ -3,8 +3,6 @@
 Commands open it first, so that an unusable address fails before they join or start a mesh.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 

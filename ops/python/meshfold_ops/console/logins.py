@@ -1,7 +1,5 @@
 """One-time login links, and the browser sessions that they create."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections import deque

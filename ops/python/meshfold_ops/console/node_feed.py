@@ -1,7 +1,5 @@
 """The feeds for one node: its gateway file and its own graph, and the values that it has in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator

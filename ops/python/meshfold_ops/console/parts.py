@@ -3,8 +3,6 @@
 Each `at` field is the time at which the node was queried, in seconds on the console's monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 

@@ -4,8 +4,6 @@ A new node receives all kinds of queries at once, and only a few new nodes are a
 schedule selects the queries of each step. Nothing is polled while no page is open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

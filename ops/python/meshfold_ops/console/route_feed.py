@@ -3,8 +3,6 @@
 The console reads a route like any other node, but only while a page shows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter, deque

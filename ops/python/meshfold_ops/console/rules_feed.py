@@ -1,7 +1,5 @@
 """The feed for the current rules and their earlier revisions, each with its diff."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import difflib

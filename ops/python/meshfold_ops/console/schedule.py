@@ -5,8 +5,6 @@ and one of the other parts, so the load does not grow with the mesh. If more que
 stretch by the same factor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time

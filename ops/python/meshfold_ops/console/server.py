@@ -1,7 +1,5 @@
 """Runs the web server in the event loop of a node."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import AsyncGenerator, Callable

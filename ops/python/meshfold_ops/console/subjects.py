@@ -1,7 +1,5 @@
 """Parses the JSON subject of a feed or an action that takes several arguments."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 import msgspec

@@ -4,8 +4,6 @@ The start order is the NATS server, the wire tap, the context, the voters (inclu
 members, and the outsider. An empty mesh has no wire tap. Each process is restarted at most once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """`UpMembers`: the nodes that `meshfold up` runs."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from meshfold_core.errors import ConfigError

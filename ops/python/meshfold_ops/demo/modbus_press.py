@@ -1,7 +1,5 @@
 """A simulated press that speaks Modbus TCP, for `meshfold new gateway`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

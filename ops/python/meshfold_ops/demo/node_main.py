@@ -4,8 +4,6 @@ Its usage is `python -m meshfold_ops.demo.node_main NAME CONTEXT [MARKS]`. Witho
 take part in the demo. It sends messages to its parent as JSON lines on stdout, and stops cleanly on SIGTERM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

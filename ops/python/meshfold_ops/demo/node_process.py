@@ -1,7 +1,5 @@
 """`NodeProcess`: a node of `up` as a child process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

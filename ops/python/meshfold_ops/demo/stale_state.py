@@ -1,7 +1,5 @@
 """Removes the temporary folders of `up` processes that were killed."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

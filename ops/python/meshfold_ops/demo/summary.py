@@ -1,7 +1,5 @@
 """`Summary`: what `meshfold up` shows while it runs, and prints at its end."""
 
-from __future__ import annotations
-
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.route_rows import FlowRow

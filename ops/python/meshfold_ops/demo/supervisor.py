@@ -4,8 +4,6 @@ On shutdown the edge stops first, so that the hub can account for its last event
 and then the other processes stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

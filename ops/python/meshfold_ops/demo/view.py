@@ -1,7 +1,5 @@
 """The live view of `up`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

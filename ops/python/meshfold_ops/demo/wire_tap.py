@@ -4,8 +4,6 @@ The payloads of each route contain a random marker. The marker of an encrypted r
 marker of the one plaintext route must appear, which proves that the tap works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -97,7 +95,7 @@ class WireTap:
                 tail = self._look(tail, chunk)
                 writer.write(chunk)
                 await writer.drain()
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass
         finally:
             with contextlib.suppress(OSError, RuntimeError):

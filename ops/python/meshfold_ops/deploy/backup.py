@@ -1,7 +1,5 @@
 """Restores the backup of a voter into a new state directory."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from dataclasses import replace

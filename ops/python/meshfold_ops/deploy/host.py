@@ -4,8 +4,6 @@ All functions require root and are idempotent. Each unit runs as its own user, a
 its directory. A file that a unit only reads is owned by root and by the group of the unit's user.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

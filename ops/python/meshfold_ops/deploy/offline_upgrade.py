@@ -5,8 +5,6 @@ complete and on disk, and nothing is changed before all backups have their names
 point, and the next one completes it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

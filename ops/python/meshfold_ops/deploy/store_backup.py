@@ -5,8 +5,6 @@ each stream, the file has one line of JSON with its configuration and state, and
 chunks. Each chunk follows its length in four bytes, and the last one is empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Generates the systemd units of a host, and the configuration of a NATS cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Reports readiness and liveness to systemd, with the protocol of sd_notify(3)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

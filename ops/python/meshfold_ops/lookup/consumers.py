@@ -1,7 +1,5 @@
 """Queries for the consumers of a mesh: their tasks, lag and dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

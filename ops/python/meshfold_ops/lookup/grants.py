@@ -1,7 +1,5 @@
 """Revokes a grant by a prefix of its id."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from meshfold_core.errors import ConfigError

@@ -1,7 +1,5 @@
 """Fetches all pages of the queries that describe the graph of a node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable

@@ -4,8 +4,6 @@ Expressions are evaluated by the engine, in a graph of this process. Python func
 are not available here, so whatever depends on them is unknown.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The other sites of a mesh, and the state of the link to each."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ It compares the stored input in the result's window with the parents of the resu
 that runs the pipeline provides the stages. Everything is read with the permissions of the caller.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Collects and formats the problems of a mesh, so that all commands and the console agree on them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from operator import attrgetter

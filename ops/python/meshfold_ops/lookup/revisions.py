@@ -1,7 +1,5 @@
 """The revision of a member's gateway, for people."""
 
-from __future__ import annotations
-
 from meshfold_mesh.protocol.members import RecordedMember
 
 __all__ = ("revision_text",)

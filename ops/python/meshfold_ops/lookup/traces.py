@@ -1,7 +1,5 @@
 """Collects the spans of a trace from all nodes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from meshfold_mesh.protocol.traces import TRACE, Trace, TraceQuery, merge_spans

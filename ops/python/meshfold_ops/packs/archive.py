@@ -3,8 +3,6 @@
 Archives are untrusted input, so they are read in memory, with size limits and only plain relative paths.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import stat

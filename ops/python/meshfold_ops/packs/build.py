@@ -1,7 +1,5 @@
 """Builds a pack from a folder with `pack.toml`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

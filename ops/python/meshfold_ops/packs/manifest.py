@@ -1,7 +1,5 @@
 """The schema of `pack.json`, the manifest that lists the contents of a pack."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec

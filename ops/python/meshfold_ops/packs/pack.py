@@ -1,7 +1,5 @@
 """`Pack`: a pack whose digests and signatures were verified."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

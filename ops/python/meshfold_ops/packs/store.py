@@ -1,7 +1,5 @@
 """The local store of loaded packs, and the signing keys that it trusts."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import fcntl

@@ -1,7 +1,5 @@
 """Instantiates the templates of network and WebAssembly packs, and checks them against the manifest."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

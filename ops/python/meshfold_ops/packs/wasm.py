@@ -3,8 +3,6 @@
 `docs/reference/actors.md` describes the calling convention. This module needs the package `wasmtime`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import keyword
 import random

@@ -4,8 +4,6 @@ Each account has its own subject space. Like the memory resolver of a real serve
 updates only in memory.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 

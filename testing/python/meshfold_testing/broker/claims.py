@@ -3,8 +3,6 @@
 Only the claims that the simulated broker enforces are decoded.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import functools

@@ -3,8 +3,6 @@
 `ClientConnection` handles the greeting, authentication, pings, permission checks and message delivery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

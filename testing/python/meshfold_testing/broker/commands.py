@@ -4,8 +4,6 @@
 arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from meshfold_testing.broker.errors import ProtocolViolation
@@ -70,7 +68,7 @@ class CommandReader:
         try:
             size = int(words.pop())
             headers_size = int(words.pop()) if has_headers else 0
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             raise ProtocolViolation from None
         if not 0 <= headers_size <= size or len(words) not in (1, 2):
             raise ProtocolViolation

@@ -10,8 +10,6 @@ without requests.
 Consumers are kept in memory, so they do not survive a restart of the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

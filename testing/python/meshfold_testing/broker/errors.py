@@ -3,8 +3,6 @@
 A feature that is not implemented also logs an error, so that the test which uses it fails.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.logs import get_logger

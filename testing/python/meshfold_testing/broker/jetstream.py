@@ -4,8 +4,6 @@
 consumers.
 """
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Callable, Mapping

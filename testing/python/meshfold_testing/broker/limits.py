@@ -3,8 +3,6 @@
 Each field names the `nats-server` setting to which it corresponds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from meshfold_mesh.transport.broker.server import CONTROL_LINE_BYTES, LOGIN_S, PAYLOAD_BYTES

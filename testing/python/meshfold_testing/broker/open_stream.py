@@ -4,8 +4,6 @@ After a write to a full disk, the stream is frozen until the broker restarts, ev
 A frozen stream can be read, but it stores and removes nothing, and publishers get no response.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import time

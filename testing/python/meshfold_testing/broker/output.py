@@ -3,8 +3,6 @@
 As in a real server, a client that does not read fast enough is disconnected as a slow consumer.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from meshfold_core.logs import get_logger

@@ -3,8 +3,6 @@
 They follow the rules of a real server, including the temporary permission to respond to a received request.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ A subscription belongs either to a client or to a service of the broker itself, 
 a message synchronously, within the call that publishes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ a restart is in its `BrokerStore` at all times. The broker has no task other tha
 it costs nothing while it is idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -5,8 +5,6 @@ broker or an event loop, and each change is complete when its call returns. A br
 between any two callbacks without corrupting its store.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from itertools import chain

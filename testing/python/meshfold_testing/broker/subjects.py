@@ -3,8 +3,6 @@
 In a pattern, `*` matches exactly one token, and a final `>` matches one or more tokens.
 """
 
-from __future__ import annotations
-
 from typing import Generic, TypeVar
 
 __all__ = ("PatternTree", "is_literal", "is_pattern", "matches", "overlap")

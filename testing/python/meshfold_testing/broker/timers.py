@@ -3,8 +3,6 @@
 A timeout that waits for a client restarts after a jump, because the client had no chance to act.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

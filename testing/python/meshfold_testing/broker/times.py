@@ -3,8 +3,6 @@
 The format is RFC 3339 in UTC, with nanosecond precision.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 

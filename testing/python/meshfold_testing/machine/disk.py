@@ -5,8 +5,6 @@ nothing that it has written, as on a machine that stays powered on, and releases
 discards what is only in the `PageCache`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -4,8 +4,6 @@ The scheduler decides when each loop runs. Real sockets, TLS and subprocesses ar
 `OSError`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

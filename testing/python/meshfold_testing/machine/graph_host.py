@@ -3,8 +3,6 @@
 An exception in one of the graph's user functions is reported as a failure of the test.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from meshfold_testing.machine.scheduler import Process, Runner, Timer, current

@@ -6,8 +6,6 @@ module implements the sender of RFC 9180 in base mode, with a key derived from t
 the library.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import Final
 

@@ -4,8 +4,6 @@ A connection delivers all bytes in order. While a machine is disconnected, its b
 end is notified, as with an unplugged cable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

@@ -3,8 +3,6 @@
 It covers the contents of files that Python code opens by their path. Changes of folders are durable at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat
@@ -29,7 +27,7 @@ def _inode(file: Any) -> tuple[int, int] | None:
     """Identify a regular file, given its path or descriptor."""
     try:
         status = os.stat(file)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return (status.st_dev, status.st_ino) if stat.S_ISREG(status.st_mode) else None
 

@@ -17,8 +17,6 @@ Invariants:
 - A paused or dead process gets no turns.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import contextvars

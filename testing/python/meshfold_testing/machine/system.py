@@ -5,8 +5,6 @@ simulation runs, those names are patched with wrappers that check which simulate
 outside the simulation still get the real functions.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import contextlib

@@ -5,8 +5,6 @@ builds its events, conditions and semaphores from locks, so those are simulated 
 all of these classes behave like the real ones.
 """
 
-from __future__ import annotations
-
 import _thread
 import queue
 import threading
@@ -179,7 +177,7 @@ class _SimulatedThread:
         current.process = self._process
         try:
             scheduler.context.copy().run(self._work)
-        except (SimulationEnded, SystemExit):
+        except SimulationEnded, SystemExit:
             pass
         except BaseException:  # noqa: BLE001 - it fails the test
             self._process.fail(f"the thread {self._thread.name} has died:\n{traceback.format_exc()}")

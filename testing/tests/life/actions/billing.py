@@ -1,7 +1,5 @@
 """A fleet of meters is billed despite some incidents, and the operator follows the advice of `status`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

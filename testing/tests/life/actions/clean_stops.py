@@ -1,7 +1,5 @@
 """Clean stops of nodes whose handlers are in the middle of publishing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

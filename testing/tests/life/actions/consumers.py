@@ -2,8 +2,6 @@
 or it gets or loses `failover`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from random import Random

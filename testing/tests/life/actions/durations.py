@@ -1,7 +1,5 @@
 """How long an action lasts."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Faults of the network, of processes, of disks, of clocks and of the broker."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Handlers that raise, hang or are slow; backlogs; events that are too large or of another schema."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

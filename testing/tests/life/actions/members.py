@@ -3,8 +3,6 @@
 Sites that lose a right. Keys that are rotated.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

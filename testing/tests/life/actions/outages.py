@@ -1,7 +1,5 @@
 """Nodes that restart while they are offline, and hosts that lose power with unsynced data."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

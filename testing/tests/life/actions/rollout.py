@@ -1,7 +1,5 @@
 """An operator rolls out gateway files, valid and invalid, to sites that fail or are replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

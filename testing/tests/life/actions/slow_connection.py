@@ -1,7 +1,5 @@
 """A node has a backlog, and a slow connection to its broker."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 from typing import Final

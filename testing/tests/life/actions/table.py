@@ -1,7 +1,5 @@
 """The table of all actions: the things that can happen to the plant."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from random import Random

@@ -1,7 +1,5 @@
 """New versions, rollbacks, two versions side by side, and changed schemas."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from random import Random

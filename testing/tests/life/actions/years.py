@@ -1,7 +1,5 @@
 """Days and months that pass."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from random import Random
 

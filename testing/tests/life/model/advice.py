@@ -1,7 +1,5 @@
 """Property 10: each command that `status` suggests ends its finding, and no wrong row stays unexplained."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import Final

@@ -2,8 +2,6 @@
 and with what was handled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from testing.tests.life.model.history import ALARMS, SITE, Audit, History

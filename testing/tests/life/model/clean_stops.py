@@ -1,7 +1,5 @@
 """Property 9: a clean stop neither repeats nor loses what a handler is in the middle of."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from testing.tests.life.model.history import History

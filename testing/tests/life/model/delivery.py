@@ -2,8 +2,6 @@
 or is counted as lost with the right reason.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from itertools import pairwise

@@ -4,8 +4,6 @@ Times are simulated seconds since the start. A *reading* is an event that a gate
 its number. A *consumer* is a part of the plant that has to handle every reading.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple

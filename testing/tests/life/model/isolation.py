@@ -3,8 +3,6 @@
 The other properties show this for the plant itself, because a neighbour excuses nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from testing.tests.life.model.history import Expectation, History

@@ -1,7 +1,5 @@
 """The model: judges a `History` by ten properties. It imports nothing of Meshfold, and knows no action."""
 
-from __future__ import annotations
-
 from testing.tests.life.model.advice import check_advice
 from testing.tests.life.model.audits import check_audits
 from testing.tests.life.model.clean_stops import check_clean_stops

@@ -1,7 +1,5 @@
 """Property 3: nobody reads, writes or leads without permission at that time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Property 5: once faults stop, everything catches up, and no file, table or list keeps growing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

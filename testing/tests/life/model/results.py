@@ -1,7 +1,5 @@
 """Property 2: the results equal those of plain Python on the readings that were handled."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final

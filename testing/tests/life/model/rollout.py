@@ -1,7 +1,5 @@
 """Property 8: each row is right for one revision of a gateway file, and a site never goes back."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise

@@ -3,8 +3,6 @@
 Otherwise `status` is clean.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from testing.tests.life.model.history import History, Trouble

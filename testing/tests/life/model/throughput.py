@@ -2,8 +2,6 @@
 and its node keeps its voter and its server meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`Violation`: a broken promise. And the times within which the promises must be kept."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 #: Seconds without trouble within which a confirmed reading is handled, and the setpoint is written again.

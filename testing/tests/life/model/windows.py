@@ -1,7 +1,5 @@
 """Property 2 for time windows: each count of a batch computation becomes final once, without a taint."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

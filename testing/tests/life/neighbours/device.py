@@ -6,8 +6,6 @@ One counts the events of each device in windows. The other counts the honest eve
 device may delay its final results, and taint them with its dead letters, but must not change their values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Draws requests from the field types of all declared `Call`s, so that new calls are covered too."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from functools import cache

@@ -1,7 +1,5 @@
 """A member without a role that sends the largest, deepest and most repeated requests that it can."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`Neighbour`: a party that misbehaves for the whole life of the plant."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from random import Random
 from typing import ClassVar

@@ -4,8 +4,6 @@ It exists in the lives that have a relay. The honest party is the plant's other 
 checks. Each query to the voters about a hello ends in a reply, so the replies bound both kinds of work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

@@ -4,8 +4,6 @@ The operator has not updated the broker's configuration, so a restarted broker f
 rejects the plant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

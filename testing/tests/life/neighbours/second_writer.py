@@ -4,8 +4,6 @@ The honest party is the node `clerk`. It writes the route with a pipeline, with 
 reads it with a handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """The bad neighbours of the plant."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from testing.tests.life.neighbours.device import BadDevice

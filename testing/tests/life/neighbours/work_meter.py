@@ -1,7 +1,5 @@
 """Counts the work that nodes do for one member's queries, which simulated time does not show."""
 
-from __future__ import annotations
-
 import sys
 import types
 from collections import Counter

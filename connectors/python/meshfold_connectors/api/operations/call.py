@@ -1,7 +1,5 @@
 """Calls services, and sends write requests."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fetches, acknowledges and rejects events as a named consumer, which is a work queue."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Streams the events of a route."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator
 from typing import Any, Final

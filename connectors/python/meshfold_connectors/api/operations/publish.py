@@ -1,7 +1,5 @@
 """Publishes events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import UNSET

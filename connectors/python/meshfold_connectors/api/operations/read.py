@@ -1,7 +1,5 @@
 """Returns the latest and the past events of a route, as JSON, CSV or Arrow."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Lists, describes and creates routes."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any, Final, Literal
 

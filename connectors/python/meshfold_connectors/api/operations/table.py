@@ -1,7 +1,5 @@
 """All operations, with their paths and costs. The server and the OpenAPI document are built from this."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cached_property

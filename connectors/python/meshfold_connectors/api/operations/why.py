@@ -1,7 +1,5 @@
 """Explains an event."""
 
-from __future__ import annotations
-
 from meshfold_connectors.api.context import RequestContext
 from meshfold_connectors.api.messages import Cause, WhyQuery
 from meshfold_connectors.api.values import or_unset

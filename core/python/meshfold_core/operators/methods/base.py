@@ -1,7 +1,5 @@
 """What all methods of `Pipeline` build on: its source, its stages, and how one is appended."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from meshfold_core.model.route import Route

@@ -1,7 +1,5 @@
 """The method of `Pipeline` for windows of a number of values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 

@@ -1,7 +1,5 @@
 """The methods of `Pipeline` that join it with other routes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, overload
 

@@ -1,7 +1,5 @@
 """The methods of `Pipeline` that act on the time between values."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshfold_core.durations import Duration, EventDuration, positive_ns

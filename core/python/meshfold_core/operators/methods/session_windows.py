@@ -1,7 +1,5 @@
 """The method of `Pipeline` for windows that end with a pause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 

@@ -1,7 +1,5 @@
 """The methods of `Pipeline` with which a program keeps its own state for each key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 

@@ -1,7 +1,5 @@
 """The methods of `Pipeline` for windows whose bounds do not depend on the events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 

@@ -1,7 +1,5 @@
 """Draws shapes and text from the fields of an event."""
 
-from __future__ import annotations
-
 import io
 import re
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
@@ -46,7 +44,7 @@ Elements: TypeAlias = Annotated[tuple[Element, ...], msgspec.Meta(max_length=256
 def _field(values: Any, name: str) -> Any:
     try:
         return values[name] if isinstance(values, dict) else getattr(values, name)
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         raise ValueError(f"the event has no field {name!r}") from None
 
 

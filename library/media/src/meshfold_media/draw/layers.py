@@ -1,7 +1,5 @@
 """Templates that cut images out and layer them. They accept any format, and emit RGBA."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, ClassVar, Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """Reads FBX files with Assimp. It runs in a child process, because a damaged file can crash its parser."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

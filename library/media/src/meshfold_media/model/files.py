@@ -1,7 +1,5 @@
 """Templates that decode and encode glTF, OBJ and STL files with trimesh, and decode FBX files."""
 
-from __future__ import annotations
-
 import io
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Lays out text as polygons, with HarfBuzz."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import Any, Final

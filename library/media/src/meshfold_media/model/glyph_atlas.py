@@ -1,7 +1,5 @@
 """The template that draws the glyphs of a font into one image."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Any, ClassVar, Final, TypeAlias
 

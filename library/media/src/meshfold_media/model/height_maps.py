@@ -1,7 +1,5 @@
 """Templates that create height maps, and convert them to and from images and meshes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """The template that grows a branching structure from an L-system."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, Final, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """Templates that create and combine triangle meshes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, TypeAlias
 
 import msgspec

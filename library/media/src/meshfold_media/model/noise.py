@@ -1,7 +1,5 @@
 """Coherent noise, from FastNoiseLite."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec

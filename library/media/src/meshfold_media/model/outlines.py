@@ -1,7 +1,5 @@
 """Outlines in the plane, and the signed distance to them, with Shapely."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Any, TypeAlias
 

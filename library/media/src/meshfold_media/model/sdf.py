@@ -4,8 +4,6 @@ See Hart, "Sphere Tracing" (1996). Some shapes and all deformations give an esti
 exact sign.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal, TypeAlias
 

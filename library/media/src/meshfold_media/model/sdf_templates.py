@@ -1,7 +1,5 @@
 """Templates that build signed distance fields, and convert them to meshes with scikit-image."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, TypeAlias
 
 import msgspec

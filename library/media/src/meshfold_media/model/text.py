@@ -1,7 +1,5 @@
 """Templates that turn text into a solid."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import shapely

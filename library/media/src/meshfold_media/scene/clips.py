@@ -1,7 +1,5 @@
 """Applies the animation clips of a `SceneState` to the nodes of a scene, layer by layer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The template that solves the inverse kinematics of a chain of hinges, with SciPy."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable

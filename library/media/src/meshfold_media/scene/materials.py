@@ -1,7 +1,5 @@
 """Gives the objects of a scene the materials that arrive on its inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

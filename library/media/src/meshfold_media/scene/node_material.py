@@ -1,7 +1,5 @@
 """A material of pygfx whose properties come from a compiled shader network. pygfx does the lighting."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy

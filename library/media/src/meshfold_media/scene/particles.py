@@ -1,7 +1,5 @@
 """The template that computes a steady stream of particles."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Annotated, Any, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """The passes that process a rendered frame: ambient occlusion and tone mapping."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from pygfx.renderers.wgpu import EffectPass

@@ -1,7 +1,5 @@
 """The template that simulates rigid bodies, with MuJoCo."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import math

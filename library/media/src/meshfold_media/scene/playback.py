@@ -1,7 +1,5 @@
 """Templates that play animation clips: their weights, their events, and the distance that they travel."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import Annotated, Any, ClassVar, Final, TypeAlias

@@ -1,7 +1,5 @@
 """The template that renders a scene."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Mapping

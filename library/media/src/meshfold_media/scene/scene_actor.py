@@ -1,7 +1,5 @@
 """The base class of the templates that compute with the objects of a scene, without rendering them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold.actors import Actor, Effects, Tick

@@ -1,7 +1,5 @@
 """The objects of a scene in pygfx, and how a `SceneState` poses them."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The parameters of `scene.render`, whose docstring describes them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """The template that binds a mesh to the objects of a scene."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, TypeAlias
 
 import msgspec

@@ -1,7 +1,5 @@
 """The sky around a scene."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy

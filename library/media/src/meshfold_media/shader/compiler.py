@@ -1,7 +1,5 @@
 """Compiles a `Shader` to WGSL."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The record that shader nodes exchange."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Final, Literal, TypeAlias
 

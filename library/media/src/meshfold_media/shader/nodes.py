@@ -1,7 +1,5 @@
 """The templates from which a material is built."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The operations of shader nodes, as WGSL expressions that can call the functions of `functions.wgsl`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple, TypeAlias, get_args
 

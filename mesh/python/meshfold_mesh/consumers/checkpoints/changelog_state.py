@@ -8,8 +8,6 @@ Invariants:
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -7,8 +7,6 @@ Invariants:
 - Every output of a checkpoint is sent, but only after the checkpoint has been stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from abc import ABC, abstractmethod

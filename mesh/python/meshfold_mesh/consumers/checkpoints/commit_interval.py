@@ -7,8 +7,6 @@ that are committing, and the producers that have changed in an offset.
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("CommitInterval",)

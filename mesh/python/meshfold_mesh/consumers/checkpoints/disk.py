@@ -5,8 +5,6 @@ the outbox rows of its outputs. The committer shares that transaction with the n
 and routes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

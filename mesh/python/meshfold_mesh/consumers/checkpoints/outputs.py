@@ -3,8 +3,6 @@
 They let the node work offline, and refill a broker that has lost data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ commits that together contain the whole state (`layers.py` in the core), so the 
 finished round are not needed. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias

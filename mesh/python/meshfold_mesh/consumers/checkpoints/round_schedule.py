@@ -4,8 +4,6 @@ A commit rewrites as many bytes as the one before it has changed. So a round tak
 state, and a changelog holds at most two rounds. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from meshfold_core.operators.layers import Rewrite

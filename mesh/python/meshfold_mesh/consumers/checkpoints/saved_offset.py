@@ -3,8 +3,6 @@
 The offset is large if a route has many producers, so only its changes are appended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """`StoredParts`: the parts of a checkpoint, as the commits have written them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 __all__ = ("StoredParts",)

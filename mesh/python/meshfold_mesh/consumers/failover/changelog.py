@@ -8,8 +8,6 @@
   only those that a finished round has replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

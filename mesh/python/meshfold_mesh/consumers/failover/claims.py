@@ -2,8 +2,6 @@
 checkpoints.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator, Sequence
 

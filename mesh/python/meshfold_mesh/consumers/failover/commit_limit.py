@@ -5,8 +5,6 @@ meantime. The size of a commit cannot be derived from its inputs, because an eve
 size in outputs or state. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -3,8 +3,6 @@
 It repeats a loop: campaign for the lease, claim the changelog, and run the task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -10,8 +10,6 @@ After a crash, the next handover applies all pending parts if one of them was ap
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

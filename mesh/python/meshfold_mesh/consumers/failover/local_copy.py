@@ -1,7 +1,5 @@
 """A copy of a task's last commits on disk of the node that wrote them, in case the broker loses them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from functools import partial

@@ -16,8 +16,6 @@ Invariants:
 - A checkpoint is removed only after an equal or newer one is stored in the other place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod

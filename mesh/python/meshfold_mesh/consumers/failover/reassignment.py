@@ -10,8 +10,6 @@ Invariant: versions with different assignments never run at the same time. The l
 roster only prevents the versions from alternating.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -3,8 +3,6 @@
 `place` decides which candidate should run which task, by rendezvous hashing with bounded loads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections import Counter

@@ -4,8 +4,6 @@ This is only an optimization. After any error, the standby discards what it has 
 changelog from the beginning. If it falls behind the trimming, it restores the state from the next round.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any, Final, TypeVar

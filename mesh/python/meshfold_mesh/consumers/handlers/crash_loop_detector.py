@@ -5,8 +5,6 @@ that event in a checkpoint first. If the process crashes during the call, the ev
 three strikes, it becomes a dead letter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -74,7 +72,7 @@ class CrashLoopDetector:
         return bool(self._crashes.strikes) or until is None or self._now() < until
 
     @contextlib.asynccontextmanager
-    async def isolated(self, event: str) -> AsyncGenerator[None, None]:
+    async def isolated(self, event: str) -> AsyncGenerator[None]:
         """Handle an event in this block. The blocks of other events wait."""
         async with self._isolation:
             self._crashes.handling = event

@@ -4,8 +4,6 @@ An event is **open** from when it is read until the handler has returned for it 
 letter. The **offset** covers everything that was read, except the open events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -5,8 +5,6 @@ events do not enter a graph. Calls finish out of order, and nothing is rolled ba
 the open events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter, deque

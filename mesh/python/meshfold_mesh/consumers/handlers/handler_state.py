@@ -7,8 +7,6 @@ Invariants:
   failover, at the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 It gets its events from a `PartitionReader`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -5,8 +5,6 @@ the offset that all of them had reached, and skip each event that its old partit
 `EarlierAssignment` identifies those events. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ others, so that the offsets can be compared. It then reduces the common offset t
 partition. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace

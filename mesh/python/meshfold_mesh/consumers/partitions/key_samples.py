@@ -4,8 +4,6 @@ Functions cannot be compared, and equivalent expressions can be written differen
 recent events are compared instead.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Mapping

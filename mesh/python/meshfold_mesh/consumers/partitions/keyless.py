@@ -4,8 +4,6 @@ The device decides, or else the key. In a table or a trigger, an event that lack
 devices or keys, so every partition may need it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, TypeAlias
 

@@ -8,8 +8,6 @@ devices decide. The broker then **filters** each input whose owner is a placehol
 its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Mapping, Sequence

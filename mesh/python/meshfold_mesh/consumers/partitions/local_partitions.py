@@ -2,8 +2,6 @@
 acknowledgements.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -6,8 +6,6 @@ offset only occasionally, but early enough to stay within the retention of its i
 Invariant: a partition gets the progress of an origin only after its own events up to that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, deque

@@ -10,8 +10,6 @@ Invariants:
   missed different events therefore never share a reader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

@@ -5,8 +5,6 @@ receives the event as a **shared dead letter**. It is therefore not lost if two 
 versions, and a redrive after a fix reaches the partition of its key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby

@@ -7,8 +7,6 @@ after a change.
 If the broker filters an input, each partition has a reader of its own, and reports all that it has missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ rebuilt if it is new, or if anything upstream of it has changed. Other actors, s
 state, and start empty if they are new.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ writes, the less often it is taken. It is taken sooner if a producer waits for `
 module also sends the acknowledgements to the producers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final

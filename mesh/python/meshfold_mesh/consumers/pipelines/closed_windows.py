@@ -4,8 +4,6 @@ A rebuilt stage has such windows open again if it waits longer, for example for 
 windows sooner, the rebuild publishes those that follow the last result of their key.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping, Sequence
 from functools import partial

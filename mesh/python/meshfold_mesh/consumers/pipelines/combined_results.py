@@ -4,8 +4,6 @@ Such a window stops waiting for a device when that is retired. If a replacement 
 is already final, and only a rewind taints it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

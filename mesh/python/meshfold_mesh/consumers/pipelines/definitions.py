@@ -1,7 +1,5 @@
 """Turns the declaration of a pipeline into its tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """`Dependencies`: which operators and routes of a graph lead to which others."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 

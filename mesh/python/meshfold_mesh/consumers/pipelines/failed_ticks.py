@@ -6,8 +6,6 @@ packed into one event on the `joined_route` of the actor, and a redrive unpacks 
 Invariant: a tick becomes a dead letter in the same checkpoint in which it leaves its queue.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`GapRecorder`: adds the gaps that a graph has found to the `GapRecords` of its task."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`GraphDefinition`: restores a task in a graph from its last checkpoint, for each run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence

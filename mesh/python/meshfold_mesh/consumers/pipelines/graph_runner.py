@@ -3,8 +3,6 @@
 It reads the inputs, takes checkpoints, and releases their outputs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

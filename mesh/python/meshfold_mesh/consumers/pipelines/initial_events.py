@@ -4,8 +4,6 @@ If an input has the initial values 1, 2 and 3, and a checkpoint follows the seco
 after a restart. A version with other values starts again at its first one.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any, Final

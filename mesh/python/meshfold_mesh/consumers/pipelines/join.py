@@ -1,7 +1,5 @@
 """`MeshJoinPlan`: a join whose keys are partitioned across the nodes that declare it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

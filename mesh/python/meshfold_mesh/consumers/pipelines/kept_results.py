@@ -4,8 +4,6 @@ The results of that time are not superseded. A window is published only if its o
 as after a backfill. One that has a result, and has dropped late events, is reported instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

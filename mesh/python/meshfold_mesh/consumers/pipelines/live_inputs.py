@@ -4,8 +4,6 @@ They cannot be read again, so a crash loses their effect since the last checkpoi
 latest values again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 It decides whether a state is rebuilt, and which results a rewind recomputes. It decides no taint.
 """
 
-from __future__ import annotations
-
 import string
 from collections.abc import Collection, Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Final

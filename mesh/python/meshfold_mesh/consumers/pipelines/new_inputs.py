@@ -1,7 +1,5 @@
 """Extends an offset to new inputs, so that a rebuild replays them together with the earlier ones."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

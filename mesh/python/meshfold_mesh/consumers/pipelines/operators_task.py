@@ -1,7 +1,5 @@
 """The task that runs the operators installed by an application's function."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

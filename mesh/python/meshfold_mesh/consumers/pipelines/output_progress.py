@@ -14,8 +14,6 @@ Invariants:
 - The report that the task stops with nothing left to send follows all others.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Callable, Iterable, KeysView, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The inputs of one pipeline partition: its own events, the side inputs, and the progress of all origins."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial

@@ -6,8 +6,6 @@ report other nodes as silent.
 Invariant: the read time does not advance while a reader has a backlog or receives nothing from the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable

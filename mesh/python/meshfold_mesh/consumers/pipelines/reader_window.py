@@ -8,8 +8,6 @@ its producers, and nodes could deadlock in a cycle. Each response lists the node
 for. A producer that finds itself in that list opens its window, and the broker buffers the events.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -9,8 +9,6 @@ only as far as it concerns results that are published:
 What precedes the `since` of a new task is reported only in the second way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
 from typing import Any, Final, Literal

@@ -4,8 +4,6 @@ Readers count a gap in the sequence numbers as a loss, so the remaining results 
 under a temporary incarnation, so that a dropped parent never has the id of a published event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

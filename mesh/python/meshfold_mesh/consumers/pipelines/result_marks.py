@@ -1,7 +1,5 @@
 """Decides by event time which results are tainted as recomputed or as duplicated."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

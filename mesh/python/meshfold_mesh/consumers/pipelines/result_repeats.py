@@ -6,8 +6,6 @@ Local input may have been lost with the earlier disk, so the windows that reach 
 they are repeats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@ reads all of them, and its results are not tainted as recomputed.
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

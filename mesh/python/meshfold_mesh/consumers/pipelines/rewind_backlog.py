@@ -4,8 +4,6 @@ The replay leaves it out, because its results are new. If the next run drops som
 repeated once, and then includes it. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

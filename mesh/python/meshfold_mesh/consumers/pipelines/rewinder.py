@@ -3,8 +3,6 @@
 Each change ends the run. Its last checkpoint has the offset from which the next run starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

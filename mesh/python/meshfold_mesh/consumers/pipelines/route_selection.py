@@ -3,8 +3,6 @@
 The graph of a fleet's consumer has a route for each device, so a checkpoint must not examine them all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

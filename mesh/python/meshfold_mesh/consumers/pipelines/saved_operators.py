@@ -7,8 +7,6 @@ Invariants:
 - A removed actor that would not be rebuilt keeps its state for a month, so a rollback loses nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 

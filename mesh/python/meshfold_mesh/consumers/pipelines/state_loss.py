@@ -1,7 +1,5 @@
 """Rejects a version that would discard state which it cannot rebuild."""
 
-from __future__ import annotations
-
 from meshfold_core.errors import WiringError
 from meshfold_mesh.consumers.pipelines.state_sources import RebuildNeeds
 from meshfold_mesh.consumers.repair import STATE_LOSS, accepts_state_loss

@@ -3,8 +3,6 @@
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from itertools import takewhile
 from typing import Any, Final, NamedTuple

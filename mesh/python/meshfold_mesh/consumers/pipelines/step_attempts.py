@@ -13,8 +13,6 @@ Invariants:
   has ended. That is not an attempt, and a fetch that fails is not retried.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -12,8 +12,6 @@ Invariants:
   becomes a dead letter.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

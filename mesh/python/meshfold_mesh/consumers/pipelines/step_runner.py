@@ -1,7 +1,5 @@
 """`StepRunner`: gives a task its events in the steps that `StepPlanner` plans."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ If its node is then retired, these outputs have no gap. So no input may be left 
 may hold events: an open window is lost with the node.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_core.model.route import Route

@@ -3,8 +3,6 @@
 So a version applies to the events of its time, even if it was stored after them.
 """
 
-from __future__ import annotations
-
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.batch_decoder import BatchDecoder
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph

@@ -4,8 +4,6 @@ Invariant: a pipeline takes a recomputed event only if its state lacks the resul
 It then takes it without the taint, which would otherwise stay in its state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

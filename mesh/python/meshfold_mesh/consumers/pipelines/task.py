@@ -1,7 +1,5 @@
 """What a `GraphRunner` needs from the task that it runs."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

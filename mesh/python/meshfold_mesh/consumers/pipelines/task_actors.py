@@ -8,8 +8,6 @@ changed nothing and runs again, so the actor must not start before its state is 
 `InitialEvents` feeds the actors when a network is new, and `FailedTicks` handles their failures.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 

@@ -3,8 +3,6 @@
 Its steady time does not advance while no node runs the task, or while the task waits to retry.
 """
 
-from __future__ import annotations
-
 from meshfold_core.ports.clock import Clock
 
 __all__ = ("TaskClock",)

@@ -2,8 +2,6 @@
 counters.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """`TaskHeader`: the part of a checkpoint that every task in a graph has."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -9,8 +9,6 @@ Invariant: the saved offset covers exactly the events that are done. A commit ca
 event, and a successor does not need to receive the same batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

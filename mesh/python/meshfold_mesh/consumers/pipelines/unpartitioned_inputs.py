@@ -1,7 +1,5 @@
 """The inputs of a task that receives all of their events, from a dedicated log reader."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -4,8 +4,6 @@ That happens for a new task or input, in a rewind, at refilled events, and at a 
 The graph saves what it holds back, so a run that ends in between is continued by the next one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Container, Mapping

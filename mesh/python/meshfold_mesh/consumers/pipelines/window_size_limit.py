@@ -3,8 +3,6 @@
 It makes the oldest windows of the producer with the most of them final, so that no device can stop the task.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Generator
 from typing import Final

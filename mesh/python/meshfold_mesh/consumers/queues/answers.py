@@ -1,7 +1,5 @@
 """Caches the responses of a queue, so that a retried request is not executed again, even by another node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Final, TypeVar

@@ -1,7 +1,5 @@
 """The ids of cancelled jobs that the queue has not read from their route yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

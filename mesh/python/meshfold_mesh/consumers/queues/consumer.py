@@ -1,7 +1,5 @@
 """`QueueConsumer`: leases jobs from the host of a queue, for threads and for asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Converts jobs that were saved or sent with another version of their schema."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from meshfold_core.errors import DecodeError, SchemaMismatch

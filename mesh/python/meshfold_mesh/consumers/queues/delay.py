@@ -1,7 +1,5 @@
 """`not_before`: delays a job when it is published."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime
 

@@ -3,8 +3,6 @@
 Each fetch joins the queue as a batch member, which belongs to no node and expires with its lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

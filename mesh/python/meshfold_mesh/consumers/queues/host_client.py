@@ -1,7 +1,5 @@
 """The commands for a queue, which go to whichever node runs it."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterable

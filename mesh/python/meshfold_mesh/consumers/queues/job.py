@@ -1,7 +1,5 @@
 """`Job`: a job that is leased to a consumer."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import weakref

@@ -6,8 +6,6 @@ leases that it has ended. The host never ends the lease of a responsive consumer
 the jobs that nobody is working on.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

@@ -9,8 +9,6 @@ every process still runs out of attempts.
 A batch member sends no further requests. Its jobs are started at once, and its name contains its timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 

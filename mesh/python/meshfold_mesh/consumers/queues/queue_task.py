@@ -1,7 +1,5 @@
 """The state machine of a queue: a mailbox, its consumers, and its dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
@@ -482,7 +480,7 @@ class QueueTask(Task):
             return False
         try:
             job = converted(job, self._dead.description_of(letter), self.settings.jobs)
-        except (DecodeError, SchemaMismatch):
+        except DecodeError, SchemaMismatch:
             return False
         return self._table.redrive(letter.group, job, self._now)
 

@@ -1,7 +1,5 @@
 """All queues that a node has declared."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

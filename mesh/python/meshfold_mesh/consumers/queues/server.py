@@ -1,7 +1,5 @@
 """Serves the requests for the queues that this node runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

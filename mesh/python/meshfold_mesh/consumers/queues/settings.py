@@ -1,7 +1,5 @@
 """The declaration of a queue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final

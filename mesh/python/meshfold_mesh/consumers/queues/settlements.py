@@ -1,7 +1,5 @@
 """Sends the outcomes of a consumer's jobs to the host in ordered batches, and retries until it responds."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading
@@ -76,7 +74,7 @@ class Settlement:
         """Register a callback that runs in the node's event loop once the settlement is `answered`."""
         self._answer.add_done_callback(lambda _: self._loop.call_soon_threadsafe(callback))
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         self._check((yield from asyncio.wrap_future(self._answer).__await__()))
 
     def result(self, timeout: Duration | None = None) -> None:

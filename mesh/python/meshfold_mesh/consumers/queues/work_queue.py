@@ -1,7 +1,5 @@
 """`WorkQueue`: the handle for a queue on a node that has declared it."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections import Counter

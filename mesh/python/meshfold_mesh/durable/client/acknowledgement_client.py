@@ -4,8 +4,6 @@ Such a producer responds with `pause`, remembers the reader, and sends it `durab
 wait. A pause also expires, so a lost message only causes a delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`Backlogs`: lets a node announce the backlogs of all its outboxes before it sends any of them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

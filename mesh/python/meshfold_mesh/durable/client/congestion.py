@@ -5,8 +5,6 @@ window is the measured throughput multiplied by the round-trip time plus a short
 connection stays saturated while little is queued.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

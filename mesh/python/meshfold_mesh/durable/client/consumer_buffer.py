@@ -1,7 +1,5 @@
 """What has arrived from a JetStream consumer, or from several that are merged in the stream's order."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final, cast

@@ -1,7 +1,5 @@
 """The query with which a writer declares a durable route to the voters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import structs

@@ -3,8 +3,6 @@
 The keys are kept only in memory.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ The server's flow control does not count the bytes of subjects. A consumer of su
 therefore also has a message window, which acknowledgements advance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

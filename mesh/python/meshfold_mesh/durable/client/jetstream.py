@@ -5,8 +5,6 @@ timeout after a reconnect, their reply subjects can be guessed, and they drop th
 stored message. `mesh/tests/transport/test_nats_py.py` demonstrates each of these.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -4,8 +4,6 @@ The voters detect only the loss of entries that the control log has counted. If 
 server, they lose track of the rest.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Final, NamedTuple
 

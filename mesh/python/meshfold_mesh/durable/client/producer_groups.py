@@ -1,7 +1,5 @@
 """Joins producer groups as a writer, and checks the groups of other writers as a reader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass

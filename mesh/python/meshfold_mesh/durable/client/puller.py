@@ -6,8 +6,6 @@ stream. Immediately before the request, the voter sends an empty message, which 
 The server ends each batch with a status message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ that message is *uncounted*.
 Invariant: the uncounted bytes fit into the remaining quota, and exceed the credit by at most one entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """`RangeReader`: reads ranges of the stream, with one JetStream consumer for each."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Queries the voters for the states of routes, on behalf of readers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from functools import partial

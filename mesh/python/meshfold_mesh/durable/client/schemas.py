@@ -3,8 +3,6 @@
 The voters record a description when a route is declared.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

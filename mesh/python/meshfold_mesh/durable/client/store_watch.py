@@ -4,8 +4,6 @@ The leading voter announces the position in its heartbeats. The node queries the
 or the quotas have changed, or while it hears none of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

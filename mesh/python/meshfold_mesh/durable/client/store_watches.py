@@ -1,7 +1,5 @@
 """One `StoreWatch` for each stream that a node writes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A message of the stream, as a JetStream consumer delivers it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple

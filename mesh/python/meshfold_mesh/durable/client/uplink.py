@@ -2,8 +2,6 @@
 so that its heartbeats and queries do not wait long.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Requests and opens vouchers through this mesh's voters, and caches the responses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ It was if it currently owns the route and is not a rejected copy. Otherwise the 
 entry, and none of the writer's cut-offs may cover it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

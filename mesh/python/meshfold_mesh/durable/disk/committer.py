@@ -8,8 +8,6 @@ Invariants:
 - A failed transaction is retried together with everything that has been added since. Nothing is withdrawn.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol

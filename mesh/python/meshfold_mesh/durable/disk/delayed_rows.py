@@ -4,8 +4,6 @@ Rows are sent in order, so a delay applies to all later rows, too. To stay small
 of sending up. This module uses no clock.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

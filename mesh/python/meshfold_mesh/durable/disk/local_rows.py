@@ -5,8 +5,6 @@ is needed to read them without a voter: their keys and their schema descriptions
 than the first row that needs them, and removed after the last such row.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

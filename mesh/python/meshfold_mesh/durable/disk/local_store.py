@@ -4,8 +4,6 @@ They share one file, so that one transaction can change all of them. Small write
 first, and move to the database with the next transaction, unless they stay in a segment (`segments`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ then may it be evicted. It is kept for as long as the route's retention and the 
 broker which loses data can be refilled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -6,8 +6,6 @@ no reader can decrypt, or plaintext from a run that declared another secrecy, or
 removed. In the normal case, a row is encrypted only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any, Final

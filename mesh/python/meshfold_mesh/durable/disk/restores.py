@@ -3,8 +3,6 @@
 The node was then restored from an older image. The **lost runs** are those between the image and the restore.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

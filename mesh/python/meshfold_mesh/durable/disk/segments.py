@@ -6,8 +6,6 @@ records only their positions, and the log continues in a new file.
 Invariant: a segment belongs to one route, and is deleted after the last of its rows.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from typing import Final

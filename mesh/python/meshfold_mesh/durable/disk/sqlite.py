@@ -1,7 +1,5 @@
 """Opens the SQLite files of a node, and translates their errors into Meshfold errors."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import sqlite3

@@ -6,8 +6,6 @@ cannot corrupt an earlier one. Only records with the salt that is in the databas
 transaction can atomically absorb the rows and empty the log.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct
@@ -114,7 +112,7 @@ class WriteAheadLog:
                 file.seek(position)
                 salt, size, checksum = _HEAD.unpack(file.read(_HEAD.size))
                 body = file.read(min(size, FILE_BYTES))
-        except (FileNotFoundError, struct.error):
+        except FileNotFoundError, struct.error:
             return []
         return _BODY.decode(body)[0] if zlib.crc32(salt + body) == checksum else []
 

@@ -1,7 +1,5 @@
 """`Cursor`: the state of a history query between two pages."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -5,8 +5,6 @@ producer's run. Only the voters know of lost events without such neighbours, and
 module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from operator import attrgetter

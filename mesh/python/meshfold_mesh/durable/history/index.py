@@ -5,8 +5,6 @@ that the same writer has signed rules it out. So a missing summary causes a scan
 the events of another writer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from bisect import insort

@@ -1,7 +1,5 @@
 """`LatestSearch`: finds the stored event of each device and key that has the highest `EventRank`."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import TooLarge

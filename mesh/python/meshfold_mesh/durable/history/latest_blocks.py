@@ -1,7 +1,5 @@
 """`LatestBlocks`: uses the index to read only the blocks that may have the latest event of a key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 from meshfold_mesh.base.producer_keys import RunKey, run_key

@@ -4,8 +4,6 @@ Only the running node can open its file. So a command on its machine queries it.
 to the identity of this node, and to an administrator who may read all events of the route.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import structs
@@ -95,7 +93,7 @@ class LocalQueries:
                 opened = (
                     None if is_report(row) else self._log.opener.open_row(route, row, Action.OWN, rows.keys)
                 )
-            except (FrameRejected, KeyMissing):
+            except FrameRejected, KeyMissing:
                 damaged += 1
                 continue
             if opened is not None:

@@ -3,8 +3,6 @@
 The rows of all outboxes of the route are numbered as one stream, so that the queries need not know them.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`EventLookup`: finds stored events of one route by their ids."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """`NewestEvents`: finds the ids of the stored events of a route that have the highest event times."""
 
-from __future__ import annotations
-
 import heapq
 from operator import itemgetter
 

@@ -6,8 +6,6 @@ out. It then reads that span again, up to the same entry, and returns the last u
 no final event. Its memory depends on the number of these results, and not on the length of the history.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 The results that are still provisional follow all other events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 

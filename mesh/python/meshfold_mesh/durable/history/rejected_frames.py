@@ -4,8 +4,6 @@ Nothing in such a frame can be trusted, so its gap has neither a number of event
 only if the sequence numbers of other frames show that the events which it names are missing.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.model.route import Route

@@ -8,8 +8,6 @@ The gaps travel in the query's cursor, so their number is limited. Beyond a limi
 widen a gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from typing import Final

@@ -1,7 +1,5 @@
 """`Scanner`: reads the index and the batches of a route, for any kind of query."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence

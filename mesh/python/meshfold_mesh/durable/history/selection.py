@@ -1,7 +1,5 @@
 """`Selection`: the conditions of a history query."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from meshfold_core.history.gap import Gap

@@ -1,7 +1,5 @@
 """`StoredEvents`: identifies the events that some producers have stored on a route. It reads no values."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`StoredWindows`: the windows that have a final result on a route. It reads no values."""
 
-from __future__ import annotations
-
 import bisect
 from collections import defaultdict
 from functools import partial

@@ -1,7 +1,5 @@
 """`UsedNumbers`: finds the sequence numbers that the producers of a route have used, on any node."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -8,8 +8,6 @@ not have sent. If the successor replays its sources, another report limits that 
 A writer is also absent if all its entries have expired unread. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from operator import attrgetter
 from typing import Any, Final

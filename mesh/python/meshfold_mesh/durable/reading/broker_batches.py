@@ -3,8 +3,6 @@
 Old and new entries come from the same JetStream consumer, so there is no switchover between them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

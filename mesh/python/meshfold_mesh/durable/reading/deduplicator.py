@@ -1,7 +1,5 @@
 """Turns decrypted frames into batches, drops duplicates, and advances an offset past them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 It waits for proofs and keys that may still arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

@@ -3,8 +3,6 @@
 Nothing in them is verified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -14,8 +14,6 @@ Without a position, as from `append`, only the gaps inside a run show. The offse
 each producer, so that a gap is found once. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Final, Literal

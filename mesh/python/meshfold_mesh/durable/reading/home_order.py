@@ -9,8 +9,6 @@ Invariants:
 - Frames beyond the memory limit are discarded, latest first, and read again when it is their turn.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence

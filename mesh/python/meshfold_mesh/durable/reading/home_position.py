@@ -1,7 +1,5 @@
 """Where a frame of another site was stored at home, and how far the routes of that site are complete here."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from itertools import groupby

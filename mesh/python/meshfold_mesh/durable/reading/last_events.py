@@ -6,8 +6,6 @@ lost. They have preceded the statement, so a reader whose last frame of that wri
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

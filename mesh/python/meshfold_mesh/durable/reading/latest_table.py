@@ -4,8 +4,6 @@ The event with the highest `EventRank` wins. Once an entry has a fencing token, 
 token are ignored. A snapshot keeps the ranks of its values, so it does not matter when it arrives.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The batches pass through the same `Deduplicator` as those from the broker, so wh
 dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence

@@ -9,8 +9,6 @@ voters confirm regularly that no other node has declared one of the routes, and 
 events than the reader has counted. Otherwise it reads from the broker again, from the last confirmation on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -11,8 +11,6 @@ Only the voters know of these events:
 Each gap is reported at the place of its entries in the stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from typing import Any, Final

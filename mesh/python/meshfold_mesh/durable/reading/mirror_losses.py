@@ -3,8 +3,6 @@
 No position reveals them if their producer stores nothing more. This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

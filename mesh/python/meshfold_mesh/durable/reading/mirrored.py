@@ -3,8 +3,6 @@
 Their payloads are in the batch's payload section, so a reader of metadata never has them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

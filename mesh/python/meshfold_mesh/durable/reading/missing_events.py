@@ -10,8 +10,6 @@ cannot read positions. If the broker loses data, the voters restart their count,
 the reader has caught up.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

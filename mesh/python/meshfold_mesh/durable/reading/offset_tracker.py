@@ -3,8 +3,6 @@
 No saved offset covers these events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby

@@ -4,8 +4,6 @@ Invariant: a frame that was opened ahead has exactly the content that `StoredFra
 The loop ends before anything unusual, which then takes that path alone.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`ReaderSettings`: what one reader of durable routes returns, and whom it tells about unusable frames."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

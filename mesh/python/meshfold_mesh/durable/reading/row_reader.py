@@ -12,8 +12,6 @@ Invariants:
 - The reader of a local route never waits for the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

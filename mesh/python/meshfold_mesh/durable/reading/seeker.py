@@ -1,7 +1,5 @@
 """Finds the first event for a reader that starts at a position which the broker cannot find."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Literal
 

@@ -4,8 +4,6 @@ The reader verifies each signature itself. An event keeps its id, and no site ca
 node has signed which mesh it belongs to, and all other producers are derived from a node or from the mesh.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Container
 from functools import partial

@@ -5,8 +5,6 @@ device may bring a backlog. A replay therefore reads the times of its input firs
 The index cannot replace that, because it covers neither mirrors nor the last block of each writer.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Mapping, Sequence

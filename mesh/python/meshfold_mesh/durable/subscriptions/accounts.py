@@ -1,7 +1,5 @@
 """Flow accounting for a store reader of one route, as shown by `meshfold status --flow`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Reports to the producers of a route up to which event a reader's saved offset has no gap."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

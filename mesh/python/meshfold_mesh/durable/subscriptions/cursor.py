@@ -4,8 +4,6 @@ The position in the stream prevents gaps. The sequence numbers only prevent dupl
 just the newest of them.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Implements `Node.stream` with `batches=True`, for a caller that keeps the offset itself."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator

@@ -4,8 +4,6 @@
 loop for long, and it waits while a queue is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """`DurableReader`: the base of the bridges that read a route from the store into the graph."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections import Counter

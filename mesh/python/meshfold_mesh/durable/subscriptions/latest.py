@@ -1,7 +1,5 @@
 """`LatestReader`: delivers the latest value of every key, and then the events that replace one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

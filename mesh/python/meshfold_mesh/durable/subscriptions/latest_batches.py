@@ -1,7 +1,5 @@
 """The latest values of a route as events, for a caller without a graph."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

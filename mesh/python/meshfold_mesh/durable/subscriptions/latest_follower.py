@@ -3,8 +3,6 @@
 Everything that follows latest values uses it: `LatestReader` for a graph, and `latest_batches` otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Mapping

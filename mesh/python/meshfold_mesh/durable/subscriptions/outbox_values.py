@@ -1,7 +1,5 @@
 """`OutboxValues`: the latest values in the outboxes of this node, for the time without a store."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The store can wait, so queues with the default overflow policy keep everything t
 the reader waits before its next step. No other publisher is blocked, and neither is the node's event loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator
 from typing import Any
@@ -30,7 +28,7 @@ class ReaderQueues:
         self._queues: list[QueueNote] = []
 
     @contextlib.asynccontextmanager
-    async def delivering(self, *, keep: bool = True) -> AsyncGenerator[None, None]:
+    async def delivering(self, *, keep: bool = True) -> AsyncGenerator[None]:
         """Push events into the graph inside this block. It ends when the graph has processed them.
 
         :param keep: whether the queues keep all these events and their results, also beyond their capacity

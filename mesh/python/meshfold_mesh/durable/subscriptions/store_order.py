@@ -4,8 +4,6 @@ Otherwise the reader of a short route would run ahead, and its watermark would c
 events of the others belong to.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

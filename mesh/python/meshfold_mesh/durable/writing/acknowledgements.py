@@ -1,7 +1,5 @@
 """Tracks how far readers, links and consumer partitions have acknowledged the events of one producer."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.bounded_dict import BoundedDict

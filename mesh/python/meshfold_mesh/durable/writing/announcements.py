@@ -6,8 +6,6 @@ offline, which rows are from a clock that was ahead, and the gaps of a restore.
 The end of a backlog is in the entry with its last row, so a crash cannot leave readers waiting.
 """
 
-from __future__ import annotations
-
 from itertools import groupby
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ handler could have published it, because it comes from `graph.publish` or from a
 Every handler that had a call in progress at that time waits for an anonymous event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterable, Sequence

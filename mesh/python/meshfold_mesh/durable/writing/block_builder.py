@@ -1,7 +1,5 @@
 """`BlockBuilder`: computes the summary of consecutive batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

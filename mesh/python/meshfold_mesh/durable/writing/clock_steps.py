@@ -4,8 +4,6 @@ A step changes the distance between the wall clock and the monotonic clock, whic
 two runs only a step back can be found, because a step forward looks like downtime.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.base.clocks import HybridClock

@@ -4,8 +4,6 @@ That needs no query, unless the voters may have missed or rejected one of the en
 doubt*, and are compared with those that the voters have counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum, auto
 from itertools import takewhile

@@ -6,8 +6,6 @@ how long it applies, so results do not depend on a last one from a node that has
 Invariant: the end of the first minute is saved with the first report, so no later run begins it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, Literal
 

@@ -4,8 +4,6 @@ They belong to the outbox, because its clock reports continue after a crash, eve
 again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec

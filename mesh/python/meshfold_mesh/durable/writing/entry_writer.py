@@ -3,8 +3,6 @@
 Nothing is sent under a key that this node knows has been replaced, or while it knows that it has a clone.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -5,8 +5,6 @@ is encrypted with the same key as those entries, so that shredding erases both. 
 certain gets no summary, and queries scan it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
@@ -142,7 +140,7 @@ class RouteIndexer:
             for row in rows:
                 for header, section in self._log.opener.row_metadata(self._route, row):
                     block.add(header, section)
-        except (FrameRejected, KeyMissing, DecodeError):
+        except FrameRejected, KeyMissing, DecodeError:
             block.is_valid = False
 
     def _is_complete(self) -> bool:

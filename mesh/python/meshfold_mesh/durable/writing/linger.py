@@ -10,8 +10,6 @@ Invariants:
   the route does not linger for a while.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The index of an outbox of a local route. Its summaries are in the node's file, and name row numbers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Any, Final
@@ -79,7 +77,7 @@ class LocalIndex:
                 _key(self._rows, summary.first_seq), SUMMARY.encode(block.with_keys())
             )
             firsts.append(summary.first_seq)
-        except (FrameRejected, KeyMissing, DecodeError):
+        except FrameRejected, KeyMissing, DecodeError:
             # Without a summary, a query reads the damaged row and reports it.
             pass
         self._block = BlockBuilder(BlockSummary("", LOCAL_GENERATION))

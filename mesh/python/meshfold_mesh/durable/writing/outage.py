@@ -1,7 +1,5 @@
 """`Outage`: a period in which a source has not measured. `core/src/outage.rs` has its meaning for readers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal
 

@@ -10,8 +10,6 @@ Invariants:
   declares the consumer, and again after that consumer is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
@@ -129,7 +127,7 @@ class OutboxRecovery:
         self._unreadable.discard(name)
         try:
             await step()
-        except (MeshfoldError, OSError):
+        except MeshfoldError, OSError:
             self._unreadable.add(name)
             raise
         finally:

@@ -1,7 +1,5 @@
 """`DurablePublisher`: the bridge of a route that is durable and shared."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

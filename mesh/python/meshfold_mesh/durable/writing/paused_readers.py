@@ -1,7 +1,5 @@
 """The readers that a producer has told to pause their acknowledgements. See `AcknowledgementClient`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -10,8 +10,6 @@ Invariants:
 - The writers are saved together with their events, so that the next run continues their reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

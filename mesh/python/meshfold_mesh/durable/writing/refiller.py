@@ -1,7 +1,5 @@
 """Stores the rows of an outbox again that a new generation of the stream does not have."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

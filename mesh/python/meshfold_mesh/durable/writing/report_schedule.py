@@ -4,8 +4,6 @@ Invariant: for any delay, a report that is at least that delay and the maximum a
 within twice the delay, 7 s, `linger` and that age.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final

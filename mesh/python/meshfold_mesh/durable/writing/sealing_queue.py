@@ -7,8 +7,6 @@ Invariant: every offered event is encrypted, pending, or counted as lost. Each l
 once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final

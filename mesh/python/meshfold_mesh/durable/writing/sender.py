@@ -12,8 +12,6 @@ any ── the stream is lost, or the declaration conflicts ──> NEEDS_VOTERS
 ```
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

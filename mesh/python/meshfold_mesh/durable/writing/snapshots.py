@@ -5,8 +5,6 @@ other owners. If the route also has a retention, the entries stay until that end
 begin after them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Invariant: each call completes exactly once, no later than its deadline. All cal
 timer per call would slow down single events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

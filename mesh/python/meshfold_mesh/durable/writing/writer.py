@@ -3,8 +3,6 @@
 Each shared route, and each output of a consumer, writes through a `RouteWriter`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

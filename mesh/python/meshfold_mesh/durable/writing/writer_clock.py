@@ -1,7 +1,5 @@
 """`WriterClock`: what a node states about the times of one writer on a route: `publish`, or one source."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Fetches the chunks of lazy payloads from other nodes, for `graph.payloads`."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """Serves the query `payload`, which returns chunks of lazy payloads on the routes that this node shares."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

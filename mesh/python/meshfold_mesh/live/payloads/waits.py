@@ -5,8 +5,6 @@ as fast as an ordinary event of its size costs nothing, so a backlog on a good n
 budget. Waits that overlap count once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The tables `[connections.NAME]` of the settings: the external systems that a gateway file can name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple

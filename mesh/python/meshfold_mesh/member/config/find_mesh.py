@@ -3,8 +3,6 @@
 It uses the options, the settings, the environment variables, and the meshes that run on this machine.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from collections.abc import Mapping

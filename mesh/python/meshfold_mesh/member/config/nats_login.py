@@ -3,8 +3,6 @@
 They come from the settings, from `NATS_*` variables, or from a context of the `nats` command.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -10,8 +10,6 @@ An unknown key, a wrong type or a syntax error in the file raises an error that 
 `meshfold node schema` prints the file's JSON Schema, which is generated from the same types.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import functools

@@ -3,8 +3,6 @@
 The holder's own key signs the delegation, so no voter or issuer is needed.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

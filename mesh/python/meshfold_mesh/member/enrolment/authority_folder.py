@@ -15,8 +15,6 @@ Every voter has such a folder. The keys that sign identities and grants are its 
 the rest is the same at all voters.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -4,8 +4,6 @@ A line with the format's name and version is followed by a `SealedBackup`, which
 Writing a backup needs no secret from the operator. Reading one needs the root key.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

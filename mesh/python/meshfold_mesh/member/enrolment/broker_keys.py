@@ -7,8 +7,6 @@ Narrow logins and the logins of join tokens must outlast that, because their hol
 signed with scoped keys, whose permissions the server fixes, whatever a login claims.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import Final, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The keys, identity and grants with which a node starts, from local enrolment or a join token."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

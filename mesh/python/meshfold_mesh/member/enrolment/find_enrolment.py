@@ -1,7 +1,5 @@
 """Finds the keys, identity and grants with which a node starts."""
 
-from __future__ import annotations
-
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.member.context import Context

@@ -1,7 +1,5 @@
 """Identity and grants as files in the folder of a node."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 It creates the authority, the voters and the context of a mesh, and the configuration of its nats-server.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ Tokens can be created and withdrawn here while no voter is running. The voters c
 control log, which then decides about each use.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import time

@@ -3,8 +3,6 @@
 It exchanges a join token for an identity, grants and a login, and saves them in a folder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -5,8 +5,6 @@ A request is untrusted until it proves that it knows the token's secret. The wor
 it is sent, and is sent only to the inbox of its token.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

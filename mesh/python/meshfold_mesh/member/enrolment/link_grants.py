@@ -3,8 +3,6 @@
 The rules give them to the nodes that may run the links.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from meshfold_mesh.protocol.site_names import is_mirror

@@ -6,8 +6,6 @@ may also read everything, make and serve every call, lead every election, run ev
 what other sites send. Reserved names are rejected. The rules add further grants.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

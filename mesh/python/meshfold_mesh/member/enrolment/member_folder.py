@@ -11,8 +11,6 @@ nats-ca.crt                   the CA of the servers, if the token had one
 authority/                    only at a voter: its issuer
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ The table lists the subjects that each action may publish and subscribe to. The 
 of defence: every node still checks the signatures and grants of what the broker delivers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from meshfold_core.model.registry import Action

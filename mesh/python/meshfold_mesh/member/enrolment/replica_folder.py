@@ -9,8 +9,6 @@ handling       locked by the process that runs the handlers; `handlers` lists th
 sweeping       locked by the process that sends the outboxes of replicas that are gone
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -15,8 +15,6 @@ outboxes    empty; tells the next run to look for unsent events in `durable.db`
 shredded    epochs of shreddable routes that this node has confirmed to have erased
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The CA of the NATS servers, which a join token carries to the state directory of a new node."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

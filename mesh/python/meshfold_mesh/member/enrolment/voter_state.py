@@ -1,7 +1,5 @@
 """The signed information about the voters that nodes exchange and save in the file `voter-list`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Final
 

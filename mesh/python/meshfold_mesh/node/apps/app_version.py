@@ -1,7 +1,5 @@
 """Determines the version of an app, so that `meshfold status` can show which version each node runs."""
 
-from __future__ import annotations
-
 import sys
 
 __all__ = ("find_app_version",)

@@ -1,7 +1,5 @@
 """Publishes measurements of this host: CPU, memory, disk, network, processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

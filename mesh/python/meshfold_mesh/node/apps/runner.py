@@ -1,7 +1,5 @@
 """Loads the app that a node runs: a built-in app, or a user-defined `async def app(node, stop)`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

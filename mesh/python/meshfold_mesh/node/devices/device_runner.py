@@ -6,8 +6,6 @@ Invariants: there is one call at a time, in the order of the requests. No call s
 stopped waiting. Each request ends with a report or a failure, unless its call never returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

@@ -4,8 +4,6 @@ The state of a binding is published from the moment at which it is installed and
 state route is shared, in either order.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field

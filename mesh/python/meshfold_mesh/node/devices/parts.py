@@ -1,7 +1,5 @@
 """`DeviceParts`: the components of a connected node that its devices need."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from meshfold_mesh.durable.lazy_log import LazyLog

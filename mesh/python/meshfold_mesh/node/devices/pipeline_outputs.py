@@ -1,7 +1,5 @@
 """Rejects a pipeline that would drive the device of another node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -6,8 +6,6 @@ Invariants: each request has a record, and no record equals the one before it. T
 the values of the previous run as stale. Nothing from the store reaches the shadow or the device.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

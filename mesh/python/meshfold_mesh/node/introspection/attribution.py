@@ -1,7 +1,5 @@
 """Separates what a node says about its own events from what it says about those of others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from msgspec import structs

@@ -3,8 +3,6 @@
 It resolves one level of the tree at a time, so that all causes on a route share one lookup.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice

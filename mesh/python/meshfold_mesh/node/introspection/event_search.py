@@ -1,7 +1,5 @@
 """Serves the query `find_events` from the graph of a node and from the graphs of its tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from operator import attrgetter

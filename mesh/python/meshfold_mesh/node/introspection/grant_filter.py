@@ -1,7 +1,5 @@
 """Filters what another member can see of this node according to that member's grants."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each response is filtered by the grants of the sender.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

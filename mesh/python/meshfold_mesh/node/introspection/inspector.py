@@ -1,7 +1,5 @@
 """`Inspector`: the client with which commands and the console query a running mesh through one node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Resolves the causes of an event by querying their producers, in this mesh or at linked sites."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

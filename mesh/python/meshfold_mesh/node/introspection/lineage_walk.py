@@ -1,7 +1,5 @@
 """Follows the causes of an event from node to node. Each node knows the causes of its own events."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 

@@ -4,8 +4,6 @@ It queries the members only on demand, so a mesh that nobody monitors has no suc
 those whose heartbeats say that they are healthy. `status`, the consoles and `/metrics` share the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
@@ -100,7 +98,7 @@ class MeshMonitor:
         try:
             # The stored events are counted first, so that those that arrive meanwhile are not taken for lag.
             tasks = await store.tasks()
-        except (NotLeader, NoQuorum):
+        except NotLeader, NoQuorum:
             self._result = None
             return
         offline = {member.name for member in services.contacts.offline()}

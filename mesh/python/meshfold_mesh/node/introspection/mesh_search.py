@@ -4,8 +4,6 @@ An event records its causes but not its effects. To find effects, every node is 
 each level of the tree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from operator import attrgetter

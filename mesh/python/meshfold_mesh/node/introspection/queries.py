@@ -4,8 +4,6 @@
 contains only what the sender's grants allow it to see.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable

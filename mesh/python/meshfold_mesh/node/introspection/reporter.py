@@ -1,7 +1,5 @@
 """Builds the `Report` of a node, filtered by the grants of the requester."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

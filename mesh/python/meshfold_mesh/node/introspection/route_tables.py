@@ -1,7 +1,5 @@
 """Builds the rows of a node's routes: in pages for a requester, or all at once for the report's totals."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable

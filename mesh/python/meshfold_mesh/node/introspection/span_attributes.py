@@ -1,7 +1,5 @@
 """Attributes that a node adds to the spans of its events: subject, cipher, server, sender and grant."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final

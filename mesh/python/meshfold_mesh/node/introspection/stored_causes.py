@@ -1,7 +1,5 @@
 """`StoredCauses`: reads the events of a lineage query from the store, with the permissions of this node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -4,8 +4,6 @@ A problem that a component reports changes it at once. One that follows from a m
 that is nearly full, changes it within `LOW_RATE_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import zlib

@@ -13,8 +13,6 @@ Invariants:
 - Each call gets a copy of the context variables from the declaration, also if the caller is this node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """`Calls`: the remote calls that one node serves and makes. It is created on first use."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """`ConsumerRuntime`: hosts the consumers of a node, and imports their code when the first is declared."""
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`DeclaredNames`: rejects a second handler or pipeline with a name, as when a notebook cell runs again."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import TypeVar

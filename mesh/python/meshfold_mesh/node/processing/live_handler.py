@@ -1,7 +1,5 @@
 """`LiveHandler`: the handler of a live or `latest` route. It has no offset."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

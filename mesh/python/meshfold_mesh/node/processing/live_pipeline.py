@@ -1,7 +1,5 @@
 """`LivePipeline`: a pipeline that runs in the node's graph. It has no offset, and saves nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

@@ -5,8 +5,6 @@ durable inputs, each value therefore sets a timer for its key, measured from its
 follow a watermark: the read time (see `consumers/pipelines/read_time.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final, TypeVar

@@ -3,8 +3,6 @@
 It may be used before the node is entered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -7,8 +7,6 @@
 | only live inputs | in memory, in the node's graph |
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial

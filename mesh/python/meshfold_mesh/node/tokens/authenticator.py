@@ -4,8 +4,6 @@ The node fetches all tokens at once, so guessed tokens cost the voters at most o
 The copy is saved, and remains in use for the grace period while the voters are unreachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

@@ -1,7 +1,5 @@
 """`TokenPrincipal`: an authenticated client, with the permissions of its role."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Literal, cast
 

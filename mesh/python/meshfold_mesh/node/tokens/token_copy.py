@@ -4,8 +4,6 @@ tokens.json       the table
 tokens-confirmed  when the voters last confirmed a table: wall clock in ms 8 | version of that table
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

@@ -7,8 +7,6 @@ A key's text is base32 of a prefix byte, the 32 bytes and a CRC-16 (XMODEM polyn
 is signed with algorithm `ed25519-nkey`; its id is base32 of SHA-256 of the claims with an empty id.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -3,8 +3,6 @@
 It listens on loopback, on a port that the system picks, and accepts the logins of one mesh only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -83,7 +81,7 @@ def server_version() -> str:
 def _version_of(program: str) -> str | None:
     try:
         out = subprocess.run([program, "--version"], capture_output=True, check=False, timeout=START_S).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     match = re.search(rb"v(\d+\.\d+\.\d+)", out)
     return match[1].decode() if match else None

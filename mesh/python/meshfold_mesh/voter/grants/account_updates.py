@@ -1,7 +1,5 @@
 """Sends the mesh's accounts to running NATS servers, which keep updates only in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ Invariant: step 3 waits until every voter has the new keys, because a voter that
 elect the leader that would give them to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping

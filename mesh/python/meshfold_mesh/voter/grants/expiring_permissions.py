@@ -1,7 +1,5 @@
 """Warns about permissions that expire soon and are not renewed: temporary grants, and rules with `until`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Final
 

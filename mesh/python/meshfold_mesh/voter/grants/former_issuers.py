@@ -5,8 +5,6 @@ a new identity. After `HANDOVER_S`, the issuer's keys are revoked. A node that w
 when it returns, because the voters recognise its old identity from the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

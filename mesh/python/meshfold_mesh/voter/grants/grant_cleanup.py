@@ -5,8 +5,6 @@ may return. A grant also stays while the policy revokes it, because its expiry d
 can be removed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.base.clocks import HybridClock

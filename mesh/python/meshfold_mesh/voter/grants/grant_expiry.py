@@ -6,8 +6,6 @@ expired. If the leader fails before writing the marker, the next leader repeats 
 a key that is already newer than the grant.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple

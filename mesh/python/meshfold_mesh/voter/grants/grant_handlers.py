@@ -4,8 +4,6 @@ Each grant is written to the control log as `grant/HASH` before it is announced.
 voter has proved that it leads, so its applied state is current.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence

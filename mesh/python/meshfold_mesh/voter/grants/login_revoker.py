@@ -7,8 +7,6 @@ keys, each with a time; logins issued until that time are rejected. A node with 
 revocations, so it receives them again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -109,7 +107,7 @@ class LoginRevoker:
             await self._revoke()
         except NotLeader:
             pass
-        except (MeshfoldError, OSError):
+        except MeshfoldError, OSError:
             self._term = 0
             raise
 

@@ -5,8 +5,6 @@ match a replica by its member's name. A grant that another node has delegated is
 would outlive the grant that it was derived from.
 """
 
-from __future__ import annotations
-
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.state.credential_renewal import is_revoked, logged_grants

@@ -6,8 +6,6 @@ present them to other nodes. Then the old grants are revoked, and the keys that 
 rotated. The permissions that a member retains are therefore never interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ The control log holds the most recent plans, each as a digest of its text and a 
 a planned text fails if its result would now be different.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Serves the queries about bearer tokens. The control log has the key `bearer-token/DIGEST` for each."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The grants of the link node do not reveal all of them, because it may still carr
 sites.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Admits and removes other sites, and tells the link node what to run. The leading voter does this."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -3,8 +3,6 @@
 The leader issues vouchers for the remote site's voters, and decrypts their vouchers for authorised readers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from typing import Final

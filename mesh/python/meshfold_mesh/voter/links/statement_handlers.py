@@ -3,8 +3,6 @@
 A statement changes only the records of its own mirror. It never submits a command to a consumer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Admits nodes on a voter. Every voter receives the join requests, and the leader responds."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

@@ -5,8 +5,6 @@ learns its users. Any member with a grant may see which members are alive. Count
 unrelated uses are never disclosed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from itertools import islice, product

@@ -1,7 +1,5 @@
 """Each kind of creation in the control log: whether one exists, how it is described, and how it ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 

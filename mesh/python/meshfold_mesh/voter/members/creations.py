@@ -5,8 +5,6 @@ token. What such a member creates therefore counts as a creation of the first au
 member has lost its role or was removed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from itertools import islice

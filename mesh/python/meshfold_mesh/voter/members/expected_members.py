@@ -4,8 +4,6 @@ The leader records them in the control log, so a member is reported missing even
 all voters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`HeardMembers`: lets a periodic job of a voter skip the members that have sent no heartbeat."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from meshfold_mesh.base.clocks import HybridClock

@@ -4,8 +4,6 @@ Retiring a member revokes its key and all its grants. Its consumers are then del
 extended. Removing a member deletes its record, which is allowed only after it was retired.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

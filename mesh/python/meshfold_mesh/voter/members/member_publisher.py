@@ -4,8 +4,6 @@ A voter knows who is alive because it receives all heartbeats. Subscribers use l
 open until the next change. Without queries, the list costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 The member's signature takes the place of a join token.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from meshfold_core.errors import ConfigError, GrantDenied

@@ -4,8 +4,6 @@ The leader records each member's recent incarnations in the control log. An inca
 not the newest of them is a restore. Each node's `IncarnationRegistry` decides whether to accept its frames.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ The leader notifies every run of an assigned node once for each revision. A lost
 and a node that returns are therefore the same case.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from functools import partial

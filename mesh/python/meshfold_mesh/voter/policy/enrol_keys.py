@@ -8,8 +8,6 @@ Invariant: a key becomes current only if it was generated after the last removal
 has it on disk.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey

@@ -8,8 +8,6 @@ The buckets are on disk, so a restart does not refill them. A change of the vote
 root key, and must be able to replace the keys at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final, NamedTuple

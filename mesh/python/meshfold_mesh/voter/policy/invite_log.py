@@ -7,8 +7,6 @@ invite/ID          expiry 8 | id of an enrol key 8 | the invite, encrypted under
 invite-use/ID/N    the Nth request that used it, and its response
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 Time and counts are inputs.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

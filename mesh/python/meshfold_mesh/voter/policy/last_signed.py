@@ -4,8 +4,6 @@ The file has the same 48 bytes twice, so that one copy may be damaged: policy ep
 32 | crc32c 4
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 All functions in this module are pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -8,8 +8,6 @@ only if it holds the keys that the record names. It signs at most one record per
 and only within its `EpochBudget`. A record without the signatures of a majority is never used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

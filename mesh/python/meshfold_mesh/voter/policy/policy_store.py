@@ -6,8 +6,6 @@ first. A packet takes milliseconds, so only one is created in each turn of the e
 all leases would wait for a time that grows with the mesh.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable

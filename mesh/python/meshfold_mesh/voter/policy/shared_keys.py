@@ -8,8 +8,6 @@ after that. The next leader is backed by a majority, so it finds every key that 
 is stored only if its digest matches.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Final

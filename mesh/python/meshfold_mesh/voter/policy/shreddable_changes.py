@@ -1,7 +1,5 @@
 """Compares the table `[shreddable]` of new rules with the routes that have keys outside the tree."""
 
-from __future__ import annotations
-
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.link_table import for_all_sites

@@ -1,7 +1,5 @@
 """Adds the routes that writers have made shreddable at format level 3 to the rules."""
 
-from __future__ import annotations
-
 from msgspec import structs
 
 from meshfold_mesh.rules import parse_rules

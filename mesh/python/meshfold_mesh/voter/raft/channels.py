@@ -4,8 +4,6 @@ A voter uses a channel after its peer has responded to the query `raft_channel`.
 sent in boxes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

@@ -1,7 +1,5 @@
 """Opens the Raft log in the folder of a voter."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

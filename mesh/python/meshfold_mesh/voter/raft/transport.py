@@ -8,8 +8,6 @@ is bounded and drops the oldest. Every lost or rejected message is counted with 
 is not checked, because Raft's terms and indexes reveal stale messages; each frame is accepted only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from typing import Final, NamedTuple

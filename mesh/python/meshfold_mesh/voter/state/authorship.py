@@ -9,8 +9,6 @@ A record is written before its creation, so no failure leaves a creation without
 creation does not exist means nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

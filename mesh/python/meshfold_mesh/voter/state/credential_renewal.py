@@ -4,8 +4,6 @@ The leading voter signs them with its own issuer, and only extends their validit
 as its renewal policy allows, and a revoked grant is never renewed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -319,5 +317,5 @@ def _local_grant(nodes_dir: Path, identity: Identity) -> set[str]:
     path = nodes_dir / escape_token(identity.name) / "local.grant"
     try:
         return {Grant.parse(path.read_bytes()).hash.hex()}
-    except (OSError, FrameRejected):
+    except OSError, FrameRejected:
         return set()

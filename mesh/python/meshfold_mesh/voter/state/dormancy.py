@@ -5,8 +5,6 @@ approves it. The control log records the time of a member's heartbeat or request
 limit, and at least daily. Voters and their operators never become dormant, because nobody could approve them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

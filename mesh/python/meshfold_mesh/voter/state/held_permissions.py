@@ -4,8 +4,6 @@ Grants cannot tell this, because they are replaced. A permission is continuous a
 log covers it that is not revoked, and that is either valid or will be renewed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

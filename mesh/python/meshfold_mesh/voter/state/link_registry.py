@@ -8,8 +8,6 @@
 | `voters/FINGERPRINT` | the last voter lists of another mesh, and when this one learned of them |
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import Final, TypeVar
 

@@ -4,8 +4,6 @@ A name belongs to the key that joined under it. Another key can take it only aft
 A tag belongs to its key for ever, because stored events and records name their writer by it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads the records of all members without blocking the event loop, which Raft and all leases share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Final, TypeVar

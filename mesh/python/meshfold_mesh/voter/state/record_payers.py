@@ -4,8 +4,6 @@ A voter rejects a write to a key that is not listed here; see `RecordQuotas`. do
 generated from this table.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ capabilities and the same renewal policy are *generations* of one permission. Th
 generation, and revoke all of them together.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The current rules, which are one entry of the control log, and their earlier revisions."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 The time of the task's offset would not do: on a quiet route, the next event can be hours younger.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.errors import MeshfoldError

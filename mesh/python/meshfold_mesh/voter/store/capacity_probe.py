@@ -6,8 +6,6 @@ mesh's own streams reserve nothing, because a server that restarts on a fuller d
 to that reservation.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

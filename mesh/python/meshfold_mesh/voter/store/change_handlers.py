@@ -4,8 +4,6 @@ The entries of different streams are ordered by their times, so the store is cou
 the streams is. A quiet stream has no entry to show that, and its server is asked for the time instead.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.durable.reading.home_position import HomePosition

@@ -7,8 +7,6 @@ It compares the broker's consumers with the grants and has no state of its own, 
 what the last one missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

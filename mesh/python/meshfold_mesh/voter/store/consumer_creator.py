@@ -4,8 +4,6 @@ For each message of a backlog, a consumer with several filters makes nats-server
 match. The backlog of a fleet and another route is therefore read with one consumer for each route.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.concurrency.tasks import all_of

@@ -1,7 +1,5 @@
 """Finds a durable consumer by a route that it reads."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from meshfold_consensus.raft_log import RaftLog

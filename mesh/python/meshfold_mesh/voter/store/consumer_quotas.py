@@ -4,8 +4,6 @@ Every voter creates consumers, and the server removes unused ones without notice
 consumers that it creates, and reads the server's list occasionally and before it rejects a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

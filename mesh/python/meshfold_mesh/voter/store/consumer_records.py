@@ -6,8 +6,6 @@
 | `command/NAME NODE TASK` | the command that it has not applied yet |
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

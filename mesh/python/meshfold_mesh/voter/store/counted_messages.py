@@ -6,8 +6,6 @@ spans of about 1/32 of a limit, and only whole spans expire. With a retention of
 spans on the hour, so one purge serves them all.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Determines whether the leading voter has fallen behind the stream, and which route causes its work."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -6,8 +6,6 @@ Invariant: a recorded cut-off covers no entry that the ledger has accepted, exce
 copies can cover entries of the copy that the operator has kept.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_mesh.durable.entry import EntryLabel

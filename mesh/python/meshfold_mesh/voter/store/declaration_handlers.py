@@ -1,7 +1,5 @@
 """Serves the declarations of live routes, and the lookups of all declarations."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ that the route had earlier, another retention and a smaller `lazy_bytes`: the wr
 record stays as it is.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 This module uses no network and no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import TypeAlias

@@ -3,8 +3,6 @@
 Invariant: each copy includes all messages of its route up to `StreamHead.earlier`, and possibly later ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

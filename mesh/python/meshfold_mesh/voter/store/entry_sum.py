@@ -6,8 +6,6 @@ Invariant: closing a sum gives the same usage as counting its entries one at a t
 is not certain, such as the first one of a span, a run or a schema, does not join the sum.
 """
 
-from __future__ import annotations
-
 from meshfold_core.model.address import Address
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import REFILL_HEADER, EntryLabel, EntryRows

@@ -4,8 +4,6 @@ A rule that names the stream of a route expects it. A wildcard also matches ever
 while nothing suggests a mistake.
 """
 
-from __future__ import annotations
-
 import difflib
 import heapq
 import re

@@ -3,8 +3,6 @@
 The voters of a mirror know them from the route statements of its site, which name the silent writers.
 """
 
-from __future__ import annotations
-
 import heapq
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Knows which routes may have something to expire, so that a quiet route costs the ledger nothing."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable

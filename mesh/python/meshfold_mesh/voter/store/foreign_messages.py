@@ -5,8 +5,6 @@ under a reply subject. If one pattern covers a burst and no durable route, a sin
 including the part that has not been read yet. Other messages are removed by number, many at a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import defaultdict

@@ -4,8 +4,6 @@ A writer joins a group before it stores events for it. When it loses the permiss
 `CutOff`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

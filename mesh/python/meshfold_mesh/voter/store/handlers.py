@@ -1,7 +1,5 @@
 """Serves the queries about durable routes. Any voter creates consumers; the leader does everything else."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

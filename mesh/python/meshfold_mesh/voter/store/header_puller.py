@@ -1,7 +1,5 @@
 """Fetches the headers of new messages from a pull consumer, many with one request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

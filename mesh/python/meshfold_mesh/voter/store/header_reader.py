@@ -5,8 +5,6 @@ nothing. Waking up for a message costs more than counting it, though. While a fl
 are therefore pulled in rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

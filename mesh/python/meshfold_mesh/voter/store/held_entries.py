@@ -4,8 +4,6 @@ These entries wait briefly before they count as foreign. Each one is either acce
 writer's next valid entry, or is rejected.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Checks the headers of stored messages, which any member can choose, and returns their labels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ A leader does about twice the work of another replica, and JetStream picks it at
 the writers, so a stream is only moved while it is still empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter
@@ -44,7 +42,7 @@ class LeaderBalancer:
             try:
                 async with asyncio.timeout(2 * CALL_S):
                     await _move_leader(stream, name, await _count_leaders(others))
-            except (MeshfoldError, TimeoutError):
+            except MeshfoldError, TimeoutError:
                 _log.warning("the stream %s may have the same leader as another one", name)
             return name
 

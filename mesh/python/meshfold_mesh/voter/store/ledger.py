@@ -4,8 +4,6 @@ The ledger counts and removes messages. A message is counted only if its writer 
 and had quota for it. All other messages are foreign: they are removed, and never evict anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Sequence

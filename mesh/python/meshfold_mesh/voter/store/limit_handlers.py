@@ -1,7 +1,5 @@
 """Serves the queries about the store's limits: node quotas, and the retention that an operator sets."""
 
-from __future__ import annotations
-
 import heapq
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Lists a voter's records of durable routes, and aggregates the matches of a route with placeholders."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """Reports what the store has lost to `status` and to writers, and lets an administrator accept the loss."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ A label proves only who wrote the message. Tickets never expire, and a server ma
 its grants have expired.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from meshfold_core.model.address import Address

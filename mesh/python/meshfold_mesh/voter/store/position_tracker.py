@@ -5,8 +5,6 @@ entry that was, but it sees when it is possible: a number is missing, its consum
 another leader. A new epoch then makes all writers check their unconfirmed rows.
 """
 
-from __future__ import annotations
-
 import os
 
 from msgspec import structs

@@ -5,8 +5,6 @@ the oldest message that any route retains. For a filter with a wildcard it reads
 matching message, also beyond the floor, so the other purges name the exact subjects of `RouteUsage.index`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final

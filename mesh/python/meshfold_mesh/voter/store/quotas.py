@@ -11,8 +11,6 @@ stores at most its *credit* beyond what the voters have counted. A node that kee
 Invariant: the overdraft is larger than the credit, so a node that follows the protocol never loses messages.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final

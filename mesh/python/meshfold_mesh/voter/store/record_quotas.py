@@ -9,8 +9,6 @@ The charges are derived from the records alone, so they are the same after a res
 An account at its quota can still redeclare and update what it already has.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Generator

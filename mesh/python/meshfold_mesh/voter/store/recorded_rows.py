@@ -6,8 +6,6 @@ ones. New events therefore never hide lost ones, and a row that was stored twice
 uses no network and no clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, groupby, pairwise

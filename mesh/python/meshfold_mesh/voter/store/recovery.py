@@ -5,8 +5,6 @@ of `EarlierUsages`. Each route continues with the newest version that has counte
 other case, and if the leader stops in between, the generation counts from the first message.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec import structs

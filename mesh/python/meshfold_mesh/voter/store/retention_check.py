@@ -1,7 +1,5 @@
 """Warns about routes whose size limit removes events before their retention time has passed."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator

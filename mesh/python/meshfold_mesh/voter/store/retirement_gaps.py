@@ -3,8 +3,6 @@
 It decides nothing: each reader applies the same rule to the frames that it has read, in `AbsentWriters`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
@@ -51,7 +49,7 @@ class RetirementGapFinder:
         try:
             async with asyncio.timeout(FIND_S):
                 ends = await self._ends(node, addresses)
-        except (MeshfoldError, TimeoutError):
+        except MeshfoldError, TimeoutError:
             return None
         return RetirementGaps(
             self._catalog.has_nothing_unsent(node.tag),

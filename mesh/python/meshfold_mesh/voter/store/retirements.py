@@ -8,8 +8,6 @@ The tasks of a consumer with failover outlast their nodes, so the entry names th
 one of them is removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container
 from typing import Final

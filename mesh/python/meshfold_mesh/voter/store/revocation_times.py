@@ -5,8 +5,6 @@ writer stored before its revocation from what it stored afterwards. The leader t
 control log. If it stops before doing so, the next leader saves it.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from meshfold_core.concurrency.scope import Scope

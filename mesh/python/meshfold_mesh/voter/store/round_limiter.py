@@ -1,7 +1,5 @@
 """Limits the rate of rounds that write a record for each active route, such as saving."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __all__ = ("RoundLimiter",)

@@ -5,8 +5,6 @@ messages are removed, and a stream that contains less has lost data. The quotas 
 all usages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

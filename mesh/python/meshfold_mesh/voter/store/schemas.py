@@ -1,7 +1,5 @@
 """The schema history of a durable route: which schema may follow, and the descriptions for readers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any, Final
 

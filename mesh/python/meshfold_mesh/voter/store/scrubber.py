@@ -5,8 +5,6 @@ route when a reader has found a gap, and those of all routes a few times a day. 
 blocks whatever the filter is, so all routes that are due share one pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from bisect import bisect_left

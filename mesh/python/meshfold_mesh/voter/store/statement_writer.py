@@ -6,8 +6,6 @@ progress. It is then repeated: when it has expired, because a link may not have 
 because its signer may have been removed; and daily, because the other site may have lost its record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable

@@ -15,8 +15,6 @@
 | `revoked/ITEM` | when a link of a grant or a key was revoked |
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property, reduce

@@ -5,8 +5,6 @@ records the end of the stream from time to time. A message after that position w
 its timestamp.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from meshfold_mesh.voter.store.stream import StreamInfo

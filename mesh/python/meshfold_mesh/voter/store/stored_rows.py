@@ -4,8 +4,6 @@ Invariant: each row in a range was counted, with all its parts. `RecordedRows` e
 small. This record forgets ranges instead, which costs a duplicate and never an event.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

@@ -9,8 +9,6 @@ therefore requests the subjects that match a wildcard, and a consumer has exact 
 control window or a limit for each pull. A server disconnects a client to which it has too much to send.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

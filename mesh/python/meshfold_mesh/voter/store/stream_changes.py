@@ -1,7 +1,5 @@
 """Rejects rules that would move a stored route to another stream, or split the inputs of a consumer."""
 
-from __future__ import annotations
-
 import asyncio
 
 from meshfold_core.errors import ConfigError, WiringError

@@ -4,8 +4,6 @@ If the broker has lost data, a new generation begins: the stream is counted agai
 finds it intact, and the writers refill it. `RecordedRows` determines what is still missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator

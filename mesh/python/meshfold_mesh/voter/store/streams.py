@@ -3,8 +3,6 @@
 The stream of a route follows from the rules alone. `StreamChanges` keeps that constant while it is stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ pays for it. See `RecordQuotas`. A mirror also has the empty record `durable/rec
 lacks results of a rewind at its site.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -9,8 +9,6 @@ If the broker loses data, the numbers of its messages mean nothing any more, and
 stream again. `RouteUsage.continued_in` shows what the new generation keeps.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple, get_args
 

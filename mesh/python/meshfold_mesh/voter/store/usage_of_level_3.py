@@ -1,7 +1,5 @@
 """The usage of a route at format level 3, which has the fields of all its parts in one record."""
 
-from __future__ import annotations
-
 import msgspec
 
 from meshfold_mesh.durable.ranges import SeqRange

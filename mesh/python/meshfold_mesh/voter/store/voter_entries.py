@@ -1,7 +1,5 @@
 """Stores the entries that a voter itself signs: retirements and route statements."""
 
-from __future__ import annotations
-
 from meshfold_core.model.address import Address
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, VOTER_SCHEMA_TAG, EntryHeader, pack
 from meshfold_mesh.member.sealing import Sealing

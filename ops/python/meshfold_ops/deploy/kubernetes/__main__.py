@@ -1,7 +1,5 @@
 """The entry point of the chart's helper containers. The first argument selects one of `_ROLES`."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

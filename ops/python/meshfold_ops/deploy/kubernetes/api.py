@@ -1,7 +1,5 @@
 """A minimal Kubernetes API client for the controller, which uses the service account of the pod."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -3,8 +3,6 @@
 Only the hook may read the Secret of the CA. Both Secrets have the entries that cert-manager uses.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -79,7 +77,7 @@ def _load_ca(
     try:
         certificate = x509.load_pem_x509_certificate(entries["tls.crt"])
         key = serialization.load_pem_private_key(entries["tls.key"], None)
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise unusable from None
     if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise unusable
@@ -90,7 +88,7 @@ def _is_current(pem: bytes, names: list[x509.GeneralName]) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(pem)
         present = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return False
     remaining = certificate.not_valid_after_utc - datetime.now(UTC)
     return set(present) == set(names) and remaining > CERTIFICATE_LIFETIME / 2

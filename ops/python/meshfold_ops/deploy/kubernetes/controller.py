@@ -3,8 +3,6 @@
 Only the pod of the leader makes changes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

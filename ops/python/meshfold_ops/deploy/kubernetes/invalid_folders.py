@@ -1,7 +1,5 @@
 """Renames a state directory that its pod can no longer use. Only the operator deletes one."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Every voter's pod can write the release's Secret, so nothing in it counts here without the root's signature.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Collection
 from typing import Final

@@ -4,8 +4,6 @@ Only the hook may read the Secret that keeps it. The voters get a copy in a seco
 as soon as they have created the mesh and added each other.
 """
 
-from __future__ import annotations
-
 from meshfold_core.errors import ConfigError
 from meshfold_ops.deploy.kubernetes import api
 from meshfold_ops.deploy.kubernetes.pod import log

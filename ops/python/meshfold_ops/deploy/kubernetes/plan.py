@@ -1,7 +1,5 @@
 """The desired state of a release, and pure functions that compute the changes needed to reach it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The controller's view of a voter pod: its state directory, the plan, and the release's shared Secret."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

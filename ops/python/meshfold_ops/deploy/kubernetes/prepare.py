@@ -1,7 +1,5 @@
 """The init container of a voter pod, which creates or restores the mesh, or fetches a token to join it."""
 
-from __future__ import annotations
-
 import hmac
 from pathlib import Path
 

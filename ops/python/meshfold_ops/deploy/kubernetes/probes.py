@@ -1,7 +1,5 @@
 """Queries the health endpoints of nodes and NATS servers."""
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Final

@@ -4,8 +4,6 @@ The entries `joined.SITE` and `invited.LINK` of the release's Secret record what
 Links and tokens without such an entry belong to the operator, and are never removed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 from collections.abc import Callable

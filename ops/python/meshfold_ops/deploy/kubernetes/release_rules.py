@@ -1,7 +1,5 @@
 """Keeps the rules of the mesh in sync with the values `rules` and `gatewayFiles` of the release."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The sidecar of a NATS server, which makes it load a renewed certificate. Its clients stay connected."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -3,8 +3,6 @@
 It decides by the volume and by the running servers, so it does not matter which tool has applied the chart.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Maintains a valid join token in the release's Secret for each voter pod and each kind of worker."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

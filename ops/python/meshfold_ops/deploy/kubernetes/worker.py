@@ -1,7 +1,5 @@
 """The init container of a worker pod, which joins the mesh so that the app container needs no token."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 
