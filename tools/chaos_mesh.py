@@ -75,7 +75,9 @@ async def _retry(attempt: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(1.0)
 
 
-async def ask_voters(driver: Node, call: Call[RequestT, ResponseT], request: RequestT) -> None:
+async def ask_voters[RequestT, ResponseT](
+    driver: Node, call: Call[RequestT, ResponseT], request: RequestT
+) -> None:
     """Send a command to the voters until they have done it."""
     await _retry(lambda: driver.admin.query(call, request))
 

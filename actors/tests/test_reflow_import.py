@@ -127,7 +127,7 @@ def test_values_of_different_types_can_meet_at_one_port() -> None:
     text = export(
         processes, [("a count", "c input"), ("b matched", "c input")], {"a input": [7, 8], "b input": "x"}
     )
-    assert sorted(map(repr, *outputs(Network.from_reflow(text), "c.out"))) == ["2", "True"]
+    assert sorted(map(repr, *outputs(Network.from_reflow(text), "c.out"), strict=True)) == ["2", "True"]
 
 
 @pytest.mark.covers("R32")

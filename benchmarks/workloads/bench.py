@@ -21,7 +21,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import psutil
 
@@ -49,7 +49,6 @@ __all__ = (
     "until",
 )
 
-T = TypeVar("T")
 
 WAIT_S: Final = 300.0
 #: Names a folder. Each measurement then writes its profile there.
@@ -299,7 +298,7 @@ def _client_bytes(port: int) -> Counter[int]:
     return counts
 
 
-def instances(kind: type[T]) -> list[T]:
+def instances[T](kind: type[T]) -> list[T]:
     """Return the objects of a class in this process."""
     return [item for item in gc.get_objects() if type(item) is kind]
 

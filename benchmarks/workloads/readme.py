@@ -193,7 +193,7 @@ def _start(bench: Bench, peers: tuple[type, type] | None, *, quick: bool) -> tup
         office.call("start")
     else:
         url = bench.plain_broker()
-        kiln, office = map(bench.role, ("kiln", "office"), peers)
+        kiln, office = map(bench.role, ("kiln", "office"), peers, strict=False)
         for role in (kiln, office):
             role.call("start", url, bench.folder)
     kiln.call("run", 0, 2 * KEYS)

@@ -10,7 +10,6 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -22,7 +21,6 @@ from meshfold_consensus import Busy, Command, LeaseHolder, Op, RaftTiming, raft_
 from meshfold_consensus.disk import Disk
 from meshfold_consensus.elections import Elections
 
-T = TypeVar("T")
 WAIT_S = 100.0
 #: Pause between two attempts. The threads that write to the disks need the processor, too.
 POLL_S = 0.001
@@ -108,7 +106,7 @@ class Group:
         """Stop a voter."""
         await self.network.logs.pop(node).close()
 
-    async def anywhere(self, call: Callable[[RaftLog], Awaitable[T]]) -> T:
+    async def anywhere[T](self, call: Callable[[RaftLog], Awaitable[T]]) -> T:
         """Call the function with the current leader, and retry until it succeeds."""
         async with asyncio.timeout(WAIT_S):
             while True:

@@ -11,7 +11,7 @@ import lzma
 import struct
 from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import msgspec
@@ -23,8 +23,6 @@ from meshfold_native import Raft
 from meshfold_testing.broker.client import ClientConnection
 from meshfold_testing.broker.router import Packet, Router
 from tools.formats import codecs
-
-T = TypeVar("T")
 
 PACKETS = "packets.json.xz"
 BODIES = "bodies.json.xz"
@@ -45,7 +43,7 @@ def save(path: Path, recording: object) -> None:
     path.write_bytes(lzma.compress(msgspec.json.encode(recording)))
 
 
-def load(path: Path, kind: type[T]) -> T:
+def load[T](path: Path, kind: type[T]) -> T:
     return msgspec.json.decode(lzma.decompress(path.read_bytes()), type=kind)
 
 

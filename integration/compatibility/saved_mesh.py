@@ -5,7 +5,6 @@ import io
 import tarfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -17,8 +16,6 @@ from meshfold_testing.broker.store import Record, Stream, StreamConfig
 from meshfold_testing.programs import BrokerProgram
 from meshfold_testing.runner import Run
 from meshfold_testing.simulation import Simulation
-
-T = TypeVar("T")
 
 ARCHIVE = "disks.tar.xz"
 STREAMS = "streams.msgpack"
@@ -113,7 +110,7 @@ class _SavedRun(Run):
         self.mesh = SavedMesh(self.simulation, SITES[0], [])
 
 
-def reopen(release: Path, test: Callable[[SavedMesh], Awaitable[T]], *, seed: int = 1) -> T:
+def reopen[T](release: Path, test: Callable[[SavedMesh], Awaitable[T]], *, seed: int = 1) -> T:
     """As `simulate`, with the disks of a release.
 
     The date is always the same, so nothing in them ever expires.

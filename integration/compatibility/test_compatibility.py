@@ -199,7 +199,7 @@ def contains(new: object, old: object) -> bool:
     if isinstance(old, dict) and isinstance(new, dict):
         return all(name in new and contains(new[name], value) for name, value in old.items())
     if isinstance(old, list) and isinstance(new, list):
-        return len(new) >= len(old) and all(map(contains, new, old))
+        return len(new) >= len(old) and all(map(contains, new, old, strict=False))
     return new == old
 
 

@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from time import monotonic
-from typing import TypeVar
 
 import pytest
 
@@ -22,13 +21,11 @@ from meshfold_testing.machine.scheduler import BUSY_TURN_NS, Process
 from meshfold_testing.machine.threads import start_program
 from meshfold_testing.simulation import Simulation
 
-T = TypeVar("T")
-
 COUNTS = mf.route("edge", "line", "count", schema=mf.Schema.int())
 SUMS = mf.route("edge", "line", "sum", schema=mf.Schema.int())
 
 
-def run(work: Callable[[Simulation], Awaitable[T]], seed: int = 0) -> T:
+def run[T](work: Callable[[Simulation], Awaitable[T]], seed: int = 0) -> T:
     with closing(Simulation(seed)) as simulation:
         result = simulation.run(lambda: work(simulation))
         assert not simulation.timeline.failures

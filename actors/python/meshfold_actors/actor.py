@@ -9,11 +9,8 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Final,
-    Generic,
     Literal,
-    ParamSpec,
     TypeAlias,
-    TypeVar,
     get_type_hints,
     overload,
 )
@@ -42,8 +39,6 @@ __all__ = (
     "function_of",
 )
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 #: Where the ticks of an actor run.
 Run: TypeAlias = Literal["inline", "thread", "loop", "process"]
@@ -275,7 +270,7 @@ def _instance_of(function: FunctionActor[..., Any]) -> Actor:
     return function.kind()
 
 
-class FunctionActor(Generic[P, R]):
+class FunctionActor[**P, R]:
     """A function that can be added to networks, any number of times.
 
     Created by `actor`. It can still be called.
@@ -295,11 +290,11 @@ class FunctionActor(Generic[P, R]):
 
 
 @overload
-def actor(function: Callable[P, R], /) -> FunctionActor[P, R]: ...
+def actor[**P, R](function: Callable[P, R], /) -> FunctionActor[P, R]: ...
 
 
 @overload
-def actor(*, wait: Wait) -> Callable[[Callable[P, R]], FunctionActor[P, R]]: ...
+def actor[**P, R](*, wait: Wait) -> Callable[[Callable[P, R]], FunctionActor[P, R]]: ...
 
 
 def actor(function: Callable[..., Any] | None = None, /, *, wait: Wait = "zip") -> Any:

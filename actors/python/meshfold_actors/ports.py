@@ -2,7 +2,7 @@
 
 import functools
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal, TypeAlias
 
 from meshfold_actors.names import check_type
 from meshfold_actors.streams.reader import ByteStream
@@ -25,8 +25,6 @@ __all__ = (
     "schema_of",
 )
 
-T = TypeVar("T")
-P = TypeVar("P", bound="In[Any] | Out[Any]")
 
 #: The largest number of inputs, and of outputs, of one actor.
 PORTS_MAX: Final = 64
@@ -70,7 +68,7 @@ def schema_of(of: Any) -> Schema[Any]:
     return _schema_of_type(of) if of.__hash__ else Schema.of(of)
 
 
-class In(Generic[T]):
+class In[T]:
     """An input of an actor.
 
     Declare it in the class of the actor. The port is named after the attribute, without any trailing `_`.
@@ -103,7 +101,7 @@ class In(Generic[T]):
         return f"<In {self.name} of {self.schema.name}>"
 
 
-class Out(Generic[T]):
+class Out[T]:
     """An output of an actor.
 
     Declare it in the class of the actor. The port is named after the attribute, without any trailing `_`.
@@ -170,7 +168,7 @@ def check_wait(wait: object, item: str) -> None:
         )
 
 
-def ports_of(actor: type, kind: type[P]) -> dict[str, P]:
+def ports_of[P: In[Any] | Out[Any]](actor: type, kind: type[P]) -> dict[str, P]:
     """Return the ports of one kind that a class declares or inherits, in the order of their declaration."""
     ports: dict[str, P] = {}
     for base in reversed(actor.__mro__):

@@ -3,7 +3,7 @@
 import math
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_actors.report import reason_of
 from meshfold_actors.state import POOL_ITEMS, POOLS_MAX, Memory, Pool, copy_of
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Sender", "Tick", "TickOutcome")
 
-S = TypeVar("S")
-T = TypeVar("T")
 
 #: How long `asend` keeps a thread of the loop's executor waiting, in seconds.
 _WAIT_S: Final = 0.05
@@ -47,7 +45,7 @@ class TickOutcome:
     is_unfetched: bool = False
 
 
-class Tick(TickBase, Generic[S]):
+class Tick[S](TickBase):
     """One invocation of an actor, as passed to `Actor.run`. `tick[port]` is the value of an input.
 
     The effects of a tick are committed atomically when `run` returns: the emitted values are sent in order,
@@ -57,7 +55,7 @@ class Tick(TickBase, Generic[S]):
 
     __slots__ = ()
 
-    def fetch(self, port: In[T] | str) -> T:
+    def fetch[T](self, port: In[T] | str) -> T:
         """Return the value of an input, like `tick[port]`. Both fetch it first if its payload is lazy.
 
         An actor in a thread or a process waits for the fetch. In a pipeline, any other actor's tick ends
@@ -160,7 +158,7 @@ class Tick(TickBase, Generic[S]):
 
     # Immediate sends
 
-    def send(
+    def send[T](
         self, port: Out[T] | str, value: T, *, key: str | None = None, timeout: Duration | None = None
     ) -> None:
         """Send a value immediately, ahead of the values that the tick emits.
@@ -179,14 +177,14 @@ class Tick(TickBase, Generic[S]):
         else:
             self._step.send(self, (*self._step.encode(self, port, value), key), timeout)
 
-    def try_send(self, port: Out[T] | str, value: T, *, key: str | None = None) -> None:
+    def try_send[T](self, port: Out[T] | str, value: T, *, key: str | None = None) -> None:
         """Send a value like `send`, but never wait.
 
         :raises WouldBlock: if there is no credit; nothing was sent
         """
         self.send(port, value, key=key, timeout=0)
 
-    async def asend(
+    async def asend[T](
         self,
         port: Out[T] | str,
         value: T,
@@ -235,7 +233,7 @@ class Tick(TickBase, Generic[S]):
         writer: StreamWriter = self._step.open(self, port, content_type, timeout)
         return writer
 
-    def sender(self, port: Out[T] | str) -> Sender[T]:
+    def sender[T](self, port: Out[T] | str) -> Sender[T]:
         """Return a thread-safe object that sends on an output outside of ticks, until the actor stops.
 
         Use it for sources that have their own thread or callback, and obtain it in `start`. `start` itself
@@ -292,7 +290,7 @@ class Failed(Exception):
     """The reason why an actor ended a tick with `fail`, or did not end it."""
 
 
-class Sender(Generic[T]):
+class Sender[T]:
     """Sends on one output outside of ticks. Created by `Tick.sender`. Its events have no parents.
 
     It has no credit while the network is draining for shutdown.

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -17,7 +17,6 @@ from meshfold_native import Decoder, DecoderBudget
 
 __all__ = ("READ_BYTES_MAX", "MessageDecoder", "MessageExpression", "text_or_bytes")
 
-T = TypeVar("T")
 
 #: One `read` takes no further message once its messages and their readings need this much memory.
 READ_BYTES_MAX: Final = 16 << 20
@@ -65,7 +64,7 @@ class MessageDecoder:
         self._skipped = SkippedInput(setup, "skipped")
         setup.counters["unknown_fields"] += 0
 
-    def decode_batch(
+    def decode_batch[T](
         self, messages: Iterable[T], readings_of: Callable[[T], list[Reading]]
     ) -> tuple[list[Reading], list[T]]:
         """Take as many messages as one `read` has memory for. Return their readings, and those messages.

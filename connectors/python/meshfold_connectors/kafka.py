@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
 __all__ = ("KafkaSink", "KafkaSource")
 
-T = TypeVar("T")
 _Mechanism: TypeAlias = Literal["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN"]
 
 #: The request timeout, the interval of partition discovery, and the delivery timeout, in seconds.
@@ -150,7 +149,7 @@ class _Cluster:
         if error.name() != "_ALL_BROKERS_DOWN":
             self.last_error = error.str()
 
-    async def call(self, work: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Run a function in the thread."""
         return await asyncio.get_running_loop().run_in_executor(self.thread, work, *arguments)
 

@@ -461,7 +461,9 @@ class Postgres:
         """Insert events if the row `before` still exists. Return the row that was written last."""
         columns = self._columns_of(events)
         last_row = (columns[self._layout.time][-1], columns[self._id][-1]) if events else before
-        document = msgspec.json.encode(list(map(_row_type(*columns), *columns.values()))).decode()
+        document = msgspec.json.encode(
+            list(map(_row_type(*columns), *columns.values(), strict=True))
+        ).decode()
         is_written = await self._connection.fetchval(
             self._insert_with_piece if offset.piece else self._insert,
             *self._owner,

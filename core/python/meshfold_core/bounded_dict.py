@@ -1,15 +1,11 @@
 """A dictionary with a maximum size, for caches."""
 
 from collections import OrderedDict
-from typing import TypeVar
 
 __all__ = ("BoundedDict",)
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class BoundedDict(OrderedDict[K, V]):
+class BoundedDict[K, V](OrderedDict[K, V]):
     """Keeps the `size_max` entries that were written last, and iterates from the oldest to the newest.
 
     Reading does not change the order, so it costs as much as with a `dict`. Evictions are not reported:

@@ -8,7 +8,7 @@ those features depend only on `Kernel`, never on `Graph`, and are imported on fi
 import weakref
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from meshfold_core.access.access import Access
 from meshfold_core.access.authorizer import OwnerAuthorizer, PrincipalAuthorizer
@@ -54,8 +54,6 @@ if TYPE_CHECKING:
     from meshfold_core.writes.writes import Writes
 
 __all__ = ("Graph",)
-
-T = TypeVar("T")
 
 
 class Graph(Kernel):
@@ -157,7 +155,7 @@ class Graph(Kernel):
 
     # Derived routes
 
-    def pipe(self, r: Route[T], *, replay_latest: bool = False) -> Pipeline[T, Operator]:
+    def pipe[T](self, r: Route[T], *, replay_latest: bool = False) -> Pipeline[T, Operator]:
         """Start a pipeline that reads from a route.
 
         Add stages such as `.map(f)`, then finish with `.into(route)`, `.observe(fn)` or `.stream()`.
@@ -171,7 +169,7 @@ class Graph(Kernel):
         """
         return Pipeline(self, r, replay=replay_latest)
 
-    def connect(
+    def connect[T](
         self, source: Route[T] | Mailbox[T], sink: Route[T] | Mailbox[T], *, flow: FlowPolicy | None = None
     ) -> Edge:
         """Forward every event of `source` to `sink`.
@@ -217,7 +215,7 @@ class Graph(Kernel):
 
         end_input(self, GraphWorkers(self).wait)
 
-    def capacitor(
+    def capacitor[T](
         self,
         source: Route[T],
         sink: Route[T],
@@ -263,7 +261,7 @@ class Graph(Kernel):
         )
         return pipe.stage(stage, label="capacitor").into(sink, name=name)
 
-    def resistor(
+    def resistor[T](
         self,
         source: Route[T],
         sink: Route[T],
@@ -299,7 +297,7 @@ class Graph(Kernel):
         pipe = self.pipe(source, replay_latest=replay_latest)
         return pipe.stage(*elements.resistor(gate, release, repeat), label="resistor").into(sink, name=name)
 
-    def watchdog(
+    def watchdog[T](
         self,
         reset_by: Route[Any],
         output: Route[T],
@@ -336,7 +334,7 @@ class Graph(Kernel):
         stage = elements.watchdog(self, output, after, clock, progress, pulse)
         return self.pipe(reset_by).stage(stage, label="watchdog").into(output, name=name)
 
-    def mailbox(
+    def mailbox[T](
         self,
         name: str,
         *,
@@ -626,14 +624,14 @@ class Graph(Kernel):
         """Return the formats that notebooks can display."""
         return {"text/markdown": f"```mermaid\n{self.diagram()}```\n", "text/plain": repr(self)}
 
-    def _fetch_value(self, event: Event[T]) -> T:
+    def _fetch_value[T](self, event: Event[T]) -> T:
         """Return the value of an event with a lazy payload. The engine calls this for functions."""
         from meshfold_core.payloads.payloads import fetch_input
 
         value: T = event.route.decode_value(fetch_input(self.payloads, event))
         return value
 
-    def _state_of(self, kind: type[T]) -> T:
+    def _state_of[T](self, kind: type[T]) -> T:
         """Return the state of a feature. It is created on first use, once for all threads."""
         state: T = self._states[kind] if kind in self._states else self._states.setdefault(kind, kind())
         return state

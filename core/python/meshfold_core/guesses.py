@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 __all__ = (
     "KEYS_OF_CONSUMERS",
@@ -13,8 +13,6 @@ __all__ = (
     "explain_missing",
 )
 
-C = TypeVar("C", bound=type)
-F = TypeVar("F", bound=Callable[..., Any])
 
 KEYS_OF_CONSUMERS: Final[dict[str, str]] = {
     **dict.fromkeys(("by", "partition_by"), "use `key_by`"),
@@ -26,7 +24,7 @@ KEYS_OF_WINDOWS: Final[dict[str, str]] = dict.fromkeys(
 )
 
 
-def explain_guesses(advice: Mapping[str, str]) -> Callable[[C], C]:
+def explain_guesses[C: type](advice: Mapping[str, str]) -> Callable[[C], C]:
     """Decorate a class, so that the `AttributeError` for some names says what to write instead.
 
     Type checkers, `hasattr` and `dir` still see no such attribute.
@@ -48,7 +46,7 @@ def explain_guesses(advice: Mapping[str, str]) -> Callable[[C], C]:
     return decorate
 
 
-def explain_keywords(advice: Mapping[str, str]) -> Callable[[F], F]:
+def explain_keywords[F: Callable[..., Any]](advice: Mapping[str, str]) -> Callable[[F], F]:
     """Decorate a function, so that the `TypeError` for some keyword arguments says what to write instead.
 
     Its signature does not change.
@@ -67,7 +65,7 @@ def explain_keywords(advice: Mapping[str, str]) -> Callable[[F], F]:
     return decorate
 
 
-def explain_missing(name: str, position: int, advice: str) -> Callable[[F], F]:
+def explain_missing[F: Callable[..., Any]](name: str, position: int, advice: str) -> Callable[[F], F]:
     """Decorate a function, so that the `TypeError` for a missing argument says what to write instead.
 
     :param position: the index of the parameter `name`, counting `self`

@@ -7,7 +7,7 @@ During a delivery, the error counts as a failure of the observer.
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from meshfold_core.concurrency.async_functions import reject_async, require_plain
 from meshfold_core.errors import WiringError
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Layer", "Middleware")
 
-T = TypeVar("T")
 HOOKS_MAX = 32
 
 
@@ -72,7 +71,7 @@ class Layer:
             )
         self.hooks = cast("tuple[Middleware, ...]", hooks)
 
-    def publish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+    def publish[T](self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish like `Graph.publish`, through every hook.
 
         Raises the same errors as `Graph.publish` and of the hooks. A hook may also suppress the event.
@@ -86,7 +85,7 @@ class Layer:
             call_next = partial(_publish, hook, r, call_next)
         return call_next(value, dict(envelope))
 
-    def observe(self, r: Route[T], fn: Callable[[Event[T]], Any], **options: Any) -> Subscription:
+    def observe[T](self, r: Route[T], fn: Callable[[Event[T]], Any], **options: Any) -> Subscription:
         """Observe a route like `Graph.observe`. Each event passes every hook before `fn` is called.
 
         :raises WiringError: if `fn` is async, because hooks cannot await it

@@ -13,7 +13,7 @@ three-byte prefix that contains that level. `docs/contributing/formats.md` descr
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -32,7 +32,6 @@ __all__ = (
     "without_level",
 )
 
-T = TypeVar("T")
 #: `trimmed` is MessagePack for an array-like struct, without the empty fields at its end.
 Encoding = Literal["msgpack", "json", "trimmed"]
 
@@ -79,7 +78,7 @@ class EarlierShape:
     downgrade: Callable[[Any], Any] | None = None
 
 
-class VersionedCodec(Generic[T]):
+class VersionedCodec[T]:
     """Encodes a record whose shape depends on the format level, so its writers must pass the mesh's level.
 
     :param name: identifies the record in errors and in the recorded shapes, as `AREA.RECORD`
@@ -165,7 +164,7 @@ class VersionedCodec(Generic[T]):
         return decoders | {self.since: decoder(self.shape).decode}
 
 
-class Codec(VersionedCodec[T]):
+class Codec[T](VersionedCodec[T]):
     """Encodes a record in its current shape, so its writers need not know the mesh's level.
 
     That includes a record that has changed at level 4, because a mesh stops for the upgrade to that level.

@@ -1,7 +1,7 @@
 """A view of a graph that enforces the permissions of one principal and writes an audit log."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from meshfold_core.access.authorizer import PrincipalAuthorizer
 from meshfold_core.concurrency.async_functions import is_async
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from meshfold_core.query.rows import QueryResponse
 
 __all__ = ("GraphView", "GuardedStream")
-
-T = TypeVar("T")
 
 
 class GraphView:
@@ -64,7 +62,7 @@ class GraphView:
         self._authorizer.require(action, r)
         return action
 
-    def publish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+    def publish[T](self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish like `Graph.publish`. Needs OWN, or WRITE_REQUEST on a request route.
 
         :raises GrantDenied: without that grant; nothing was published
@@ -74,7 +72,7 @@ class GraphView:
         self._access.record(self.principal, action, r.addr, True, "published", event.seq)
         return event
 
-    def try_publish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+    def try_publish[T](self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish like `Graph.try_publish`, with the same grants as `publish`.
 
         :raises GrantDenied: without that grant
@@ -84,7 +82,7 @@ class GraphView:
         self._access.record(self.principal, action, r.addr, True, "published", event.seq)
         return event
 
-    async def apublish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+    async def apublish[T](self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish like `Graph.apublish`, with the same grants as `publish`.
 
         :raises GrantDenied: without that grant
@@ -94,7 +92,7 @@ class GraphView:
         self._access.record(self.principal, action, r.addr, True, "published", event.seq)
         return event
 
-    def publish_many(self, r: Route[T], values: Iterable[T] | Any, **options: Any) -> SeqRange:
+    def publish_many[T](self, r: Route[T], values: Iterable[T] | Any, **options: Any) -> SeqRange:
         """Publish like `Graph.publish_many`, with the same grants as `publish`.
 
         :raises GrantDenied: without that grant
@@ -106,7 +104,7 @@ class GraphView:
         )
         return made
 
-    def latest(self, r: Route[T]) -> Event[T] | None:
+    def latest[T](self, r: Route[T]) -> Event[T] | None:
         """Return the newest event like `Graph.latest`.
 
         Needs META_READ; without PAYLOAD_OPEN, the event has no payload.
@@ -120,7 +118,7 @@ class GraphView:
         )
         return None if event is None else self._shown(event)
 
-    def observe(self, r: Route[T], fn: Callable[[Event[T]], Any], **options: Any) -> Subscription:
+    def observe[T](self, r: Route[T], fn: Callable[[Event[T]], Any], **options: Any) -> Subscription:
         """Observe a route like `Graph.observe`. Needs META_READ, and closes itself when the grant ends.
 
         :raises GrantDenied: without META_READ
@@ -149,7 +147,7 @@ class GraphView:
         held.append(self._graph.observe(r, guarded_async if is_async(fn) else guarded, **options))
         return held[0]
 
-    def stream(self, r: Route[T], **options: Any) -> GuardedStream[T]:
+    def stream[T](self, r: Route[T], **options: Any) -> GuardedStream[T]:
         """Read a route like `Graph.stream`. Needs META_READ, and closes itself when the grant ends.
 
         :raises GrantDenied: without META_READ
@@ -158,7 +156,7 @@ class GraphView:
         self._access.record(self.principal, Action.META_READ, r.addr, True, "streams")
         return GuardedStream(self, r, self._graph.stream(r, **options))
 
-    def shown(self, r: Route[T], event: Event[T]) -> Event[T] | None:
+    def shown[T](self, r: Route[T], event: Event[T]) -> Event[T] | None:
         """Return an event as this principal may see it. None if it may no longer read the route."""
         if self._may(Action.META_READ, r):
             shown: Event[T] = self._shown(event)
@@ -166,7 +164,7 @@ class GraphView:
         self._access.record(self.principal, Action.META_READ, r.addr, False, "the grant ended", event.seq)
         return None
 
-    def replay(self, r: Route[T], *, first_seq: int = 1, last_seq: int | None = None) -> Replayed[T]:
+    def replay[T](self, r: Route[T], *, first_seq: int = 1, last_seq: int | None = None) -> Replayed[T]:
         """Return retained events like `Graph.replay`. Needs META_READ and REPLAY_READ.
 
         :raises GrantDenied: if either permission is missing
@@ -209,7 +207,7 @@ class GraphView:
         return ask(self._features, self._authorizer, command, limit, after, fields)
 
 
-class GuardedStream(Stream[Event[T]], Generic[T]):
+class GuardedStream[T](Stream[Event[T]]):
     """A stream of a `GraphView`. It redacts events as permissions require, and ends with the grant."""
 
     def __init__(self, view: GraphView, r: Route[T], inner: EventStream[T]) -> None:

@@ -253,7 +253,7 @@ impl Keyspace {
         self.with(|database| {
             let table = database.begin_read()?.open_table(DATA)?;
             let mut rows = Vec::new();
-            for row in table.range::<&[u8]>((from, to))?.take(max) {
+            for row in table.range((from, to))?.take(max) {
                 let (key, value) = row?;
                 let (version, value) = value.value();
                 rows.push((key.value().to_vec(), version, value.to_vec()));

@@ -4,7 +4,7 @@ import hashlib
 import os
 from collections.abc import Coroutine
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from msgspec import json
@@ -37,12 +37,11 @@ from meshfold_mesh.voter.store.usage import RouteUsage
 
 pytestmark = pytest.mark.slow
 
-T = TypeVar("T")
 
 OFFICE = route("office", "line", "blobs", schema=Schema.bytes(), retention="7d")
 
 
-def inside(node: Node, call: Coroutine[Any, Any, T]) -> Reply[T]:
+def inside[T](node: Node, call: Coroutine[Any, Any, T]) -> Reply[T]:
     """Run a call of one of its parts in the event loop of a node."""
     return Reply(call, parts_of(node).scope.loop)
 

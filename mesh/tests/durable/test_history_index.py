@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Awaitable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import Mock
 
 import msgspec
@@ -20,8 +20,6 @@ from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.history import index
 from meshfold_mesh.durable.summary import BlockSummary, key_hash
 from meshfold_mesh.durable.writing import block_builder, indexer
-
-T = TypeVar("T")
 
 FLEET = mf.route("{plant}/machines/notes", bytes, retention="1h")
 NOTES = FLEET.of("plant")
@@ -53,7 +51,7 @@ async def store(node: mf.Node, time: int, keys: list[str], size_bytes: int = 100
     await bridge.reached("broker")
 
 
-async def fetched(mesh: SimulatedMesh, query: Awaitable[T]) -> tuple[T, int]:
+async def fetched[T](mesh: SimulatedMesh, query: Awaitable[T]) -> tuple[T, int]:
     before = mesh.network_bytes("lab")
     result = await query
     await mesh.advance(0.1)

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -23,7 +23,6 @@ from meshfold_mesh.durable.options import ShareOptions
 
 pytestmark = pytest.mark.slow
 
-T = TypeVar("T")
 
 READINGS = route("edge/line/readings", int, retention="1d")
 ORDERS = route("office/line/orders", int, retention="1d")
@@ -33,7 +32,7 @@ def handle(node: Node, values: list[Any], of: Route[Any] = READINGS, name: str =
     return node.on(of, name=name)(lambda value: values.append(value))
 
 
-async def inside(node: Node, work: Coroutine[Any, Any, T]) -> T:
+async def inside[T](node: Node, work: Coroutine[Any, Any, T]) -> T:
     loop = parts_of(node).store.routes._scope.loop
     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
 

@@ -79,7 +79,7 @@ async def test_a_change_whose_answer_was_lost_is_applied_once(
         ask = voters.ask
         lost = [2]
 
-        async def lossy(call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        async def lossy[RequestT, ResponseT](call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
             answer = await ask(call, request)
             if lost[0] > 0:
                 lost[0] -= 1

@@ -242,7 +242,9 @@ async def test_a_rewind_crosses_after_its_entry_has_expired(
     await wait_for_values(centre, office, ship.copy, [9, 2, 1])
 
 
-async def ask(node: mf.Node | None, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
+async def ask[RequestT, ResponseT](
+    node: mf.Node | None, call: Call[RequestT, ResponseT], request: RequestT
+) -> ResponseT:
     assert node is not None
     return await node.admin.query(call, request)
 

@@ -1,7 +1,5 @@
 """Helpers for tests of consumers that fail over."""
 
-from typing import TypeVar
-
 from meshfold.core import Event, Route
 from meshfold.mesh import Consumer, Node
 from meshfold.security import Capability
@@ -11,7 +9,6 @@ from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 from meshfold_mesh.node.local_mesh import LocalMesh
 
-T = TypeVar("T")
 #: Leases do not end by themselves, however busy the machine is.
 LEASE_S = 30.0
 
@@ -42,7 +39,7 @@ def checkpoints_of(consumer: Consumer) -> BrokerCheckpoints:
     return checkpoints
 
 
-def collect(node: Node, r: Route[T]) -> list[Event[T]]:
+def collect[T](node: Node, r: Route[T]) -> list[Event[T]]:
     """A list that gets all stored events of a route."""
     events: list[Event[T]] = []
     node.bridge.graph.observe(r, events.append)

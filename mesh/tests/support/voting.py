@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import POLL_S
@@ -17,7 +16,6 @@ from meshfold_mesh.voter.raft.transport import raft_id
 
 __all__ = ("NAMES", "WAIT_S", "RunningNodes", "Voters")
 
-T = TypeVar("T")
 WAIT_S = 60.0
 NAMES = ("hub", "hub-2", "hub-3")
 
@@ -68,7 +66,7 @@ class RunningNodes(ABC):
                 with contextlib.suppress(NoQuorum, NotLeader):
                     await log.transfer(raft_id(parts_of(self.nodes[name]).me.identity.tag))
 
-    async def while_leading(self, name: str, call: Callable[..., Awaitable[T]], *args: object) -> T:
+    async def while_leading[T](self, name: str, call: Callable[..., Awaitable[T]], *args: object) -> T:
         """Make a call that needs a voter to lead.
 
         Repeat it after an election, which a stalled machine can cause at any time.

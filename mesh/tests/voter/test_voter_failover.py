@@ -7,7 +7,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -25,7 +25,6 @@ from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_server("real processes")]
 
-T = TypeVar("T")
 ASK_S = 2.0
 SECRET = route("edge", "vault", "secret", schema=Schema.str())
 
@@ -83,7 +82,7 @@ async def processes(three: LocalMesh) -> AsyncIterator[Processes]:
             await made.end(name, signal.SIGTERM)
 
 
-async def insist(call: Callable[[], Awaitable[T]]) -> T:
+async def insist[T](call: Callable[[], Awaitable[T]]) -> T:
     """Make a call until the voters have a leader that answers it."""
     async with asyncio.timeout(WAIT_S):
         while True:

@@ -5,7 +5,7 @@ import copy
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from meshfold_actors.effects import Effects
 from meshfold_actors.names import unknown
@@ -21,8 +21,6 @@ from meshfold_mesh.node import Node
 from meshfold_testing.connectors import SimulatedSink, SimulatedSource
 
 __all__ = ("GatewayApp",)
-
-T = TypeVar("T")
 
 
 class GatewayApp:
@@ -94,7 +92,7 @@ class GatewayApp:
         """
         return self._find("sink", name, self._sinks)
 
-    def _find(self, kind: Kind, name: str, systems: dict[str, T]) -> T:
+    def _find[T](self, kind: Kind, name: str, systems: dict[str, T]) -> T:
         if name in systems:
             return systems[name]
         if name in self._own[kind]:

@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar, overload
+from typing import Any, Final, Literal, overload
 
 import msgspec
 
@@ -41,7 +41,6 @@ from meshfold_testing.timeline import Timeline, TimelineEntry
 
 __all__ = ("SimulatedMesh",)
 
-T = TypeVar("T")
 
 #: A node, or the name of a node, or `broker`, or `relay`.
 Who = Node | str
@@ -414,7 +413,7 @@ class SimulatedMesh:
         self.timeline.add("test", f"skips {duration}")
         await skip(self._simulation, seconds, min(site._grace_ms for site in self._sites))
 
-    async def until(self, condition: Callable[[], T | None], within: Duration = 60) -> T:
+    async def until[T](self, condition: Callable[[], T | None], within: Duration = 60) -> T:
         """Advance time until `condition` returns a truthy value, and return that value.
 
         The condition is checked every 20 simulated milliseconds.
@@ -430,7 +429,7 @@ class SimulatedMesh:
             )
         return result
 
-    async def _wait_for(self, condition: Callable[[], T], seconds: float) -> T:
+    async def _wait_for[T](self, condition: Callable[[], T], seconds: float) -> T:
         end_s = self.elapsed_s + seconds
         while not (result := condition()) and self.elapsed_s < end_s:  # noqa: ASYNC110 - it is any function
             await asyncio.sleep(min(POLL_S, end_s - self.elapsed_s))

@@ -5,7 +5,7 @@ Any error is annotated with the seed and the end of the timeline, so that the ru
 
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from meshfold_testing.durations import Duration
 from meshfold_testing.mesh import SimulatedMesh
@@ -14,7 +14,6 @@ from meshfold_testing.timeline import MeshFailed
 
 __all__ = ("Run", "simulate")
 
-T = TypeVar("T")
 
 #: How many entries of the timeline, and how many failures, are shown with an error.
 SHOWN_ENTRIES: Final = 80
@@ -41,7 +40,7 @@ class Run:
             self.simulation.close()
             raise
 
-    def test(self, work: Callable[[], Awaitable[T]]) -> T:
+    def test[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run a test, and check the mesh. Its errors get a note with the seed and the timeline.
 
         :raises MeshFailed: if there was a failure that the test has not allowed
@@ -69,7 +68,7 @@ class Run:
         self.simulation.close()
 
 
-def simulate(
+def simulate[T](
     test: Callable[[SimulatedMesh], Awaitable[T]],
     *,
     seed: int = 0,

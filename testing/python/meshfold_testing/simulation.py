@@ -16,7 +16,7 @@ import tempfile
 import traceback
 from collections.abc import Awaitable, Callable, Generator
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshfold_core.errors import WiringError
 from meshfold_core.ports.graph_host import new_graph_host
@@ -31,7 +31,6 @@ from meshfold_testing.timeline import MeshFailed, Timeline
 
 __all__ = ("Simulation",)
 
-T = TypeVar("T")
 
 #: Simulated seconds after which a test that waits without a timeout is considered to hang.
 HANGS_S: Final = 300
@@ -81,7 +80,7 @@ class Simulation:
                 item="mesh",
             )
 
-    def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run the simulation until `await work()` has ended. Return its result, or raise its exception.
 
         :raises TimeoutError: if it has waited for five simulated minutes, and has set no timeout

@@ -12,7 +12,7 @@ import stat
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -21,7 +21,6 @@ from meshfold_core.files import sync_path
 
 __all__ = ("FILE_BYTES_MAX", "Syntax", "convert", "located", "parse", "read_file", "syntax_of", "write_file")
 
-T = TypeVar("T")
 Syntax: TypeAlias = Literal["toml", "json"]
 
 FILE_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -139,7 +138,7 @@ def _check(value: object, path: list[object]) -> None:
         raise ValueError(f"{'.'.join(map(str, path)):.200} {problem}")
 
 
-def convert(document: object, kind: type[T], where: str) -> T:
+def convert[T](document: object, kind: type[T], where: str) -> T:
     """Convert a part of a document to its type.
 
     :param where: the file and the path of the part, for errors

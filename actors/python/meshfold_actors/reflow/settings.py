@@ -1,14 +1,12 @@
 """The settings of one process while they are translated."""
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from meshfold_actors.files.syntax import convert
 from meshfold_core.errors import WiringError
 
 __all__ = ("Settings", "choose", "no_equivalent")
-
-T = TypeVar("T")
 
 
 class Settings:
@@ -40,7 +38,7 @@ def no_equivalent(what: str) -> WiringError:
     return WiringError(f"{what:.300} has no equivalent", item=what)
 
 
-def choose(what: str, name: str, known: Mapping[str, T]) -> T:
+def choose[T](what: str, name: str, known: Mapping[str, T]) -> T:
     """Return the translation of a name.
 
     :raises WiringError: if there is none

@@ -8,7 +8,7 @@ Only actors that have changed are written.
 import functools
 import threading
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Store",)
 
-T = TypeVar("T")
 
 #: An actor is stored in parts of this size, because a value of a keyspace is limited.
 _PART_BYTES: Final = 4 << 20
@@ -122,7 +121,7 @@ class Store:
             self._host.graph, source, sink, self._keys.prefix("spool", source.text, sink.text), self._bell.set
         )
 
-    def _decode(self, what: str, data: bytes, codec: Codec[T]) -> T:
+    def _decode[T](self, what: str, data: bytes, codec: Codec[T]) -> T:
         Format.NETWORK_STORE.check(int.from_bytes(data[:1]), self._keys.path)
         if data[:1] != bytes([Format.NETWORK_STORE.version]):
             raise self._damaged(what, "the format is unknown")
@@ -255,5 +254,5 @@ class Store:
                     self._host.reports.add(NetworkEvent(kind="failed", error=failure))
 
 
-def _encode(codec: Codec[T], record: T) -> bytes:
+def _encode[T](codec: Codec[T], record: T) -> bytes:
     return bytes([Format.NETWORK_STORE.version]) + codec.encode(record)

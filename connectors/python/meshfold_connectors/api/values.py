@@ -2,7 +2,7 @@
 
 import base64
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -17,7 +17,6 @@ from meshfold_core.schema import Schema
 
 __all__ = ("event_message", "from_json", "json_schema", "or_none", "or_unset", "time_ns", "to_json")
 
-T = TypeVar("T")
 
 _NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
 _SCALARS: Final[dict[str, dict[str, Any]]] = {
@@ -28,12 +27,12 @@ _SCALARS: Final[dict[str, dict[str, Any]]] = {
 }
 
 
-def or_none(value: T | UnsetType) -> T | None:
+def or_none[T](value: T | UnsetType) -> T | None:
     """Return None for an omitted field."""
     return None if isinstance(value, UnsetType) else value
 
 
-def or_unset(value: T | None) -> T | UnsetType:
+def or_unset[T](value: T | None) -> T | UnsetType:
     """Omit a field that is None."""
     return UNSET if value is None else value
 

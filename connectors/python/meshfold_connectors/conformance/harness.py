@@ -11,7 +11,7 @@ import pickle
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshfold_connectors.conformance.peers import SinkPeer, SourcePeer
 from meshfold_core.model.event import Event
@@ -26,8 +26,6 @@ from meshfold_mesh.protocol.problem import ProblemKind
 
 __all__ = ("NUMBERS", "RESULTS", "SLOW_S", "WAIT_S", "Harness", "declare", "run_scenario", "until")
 
-PeerT = TypeVar("PeerT", bound=SourcePeer | SinkPeer)
-ScenarioT = TypeVar("ScenarioT")
 
 NUMBERS: Final = route("gateway/line/numbers", float, retention="1h")
 #: What a sink writes. Another node publishes it, so that it flows while the gateway is dead.
@@ -130,7 +128,7 @@ class Harness:
         await until(holds)
 
 
-def run_scenario(
+def run_scenario[PeerT: SourcePeer | SinkPeer, ScenarioT](
     make_scenario: Callable[[Harness, PeerT], ScenarioT],
     test: Callable[[ScenarioT], Awaitable[None]],
     peer: PeerT,

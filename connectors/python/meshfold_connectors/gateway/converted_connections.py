@@ -10,7 +10,7 @@ connection yet, and no other file with such settings is ever accepted and saved.
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -38,8 +38,6 @@ __all__ = ("FILE", "FOLDER", "convert_revision", "load_converted")
 
 FOLDER: Final = "converted-connections"
 FILE: Final = "connections.toml"
-
-Entry = TypeVar("Entry", SourceEntry, SinkEntry)
 
 
 def load_converted(node_folder: Path) -> dict[str, Connection]:
@@ -98,7 +96,7 @@ class _Conversion:
         self._folder = folder
         self._connections: dict[str, Connection] = {}
 
-    def entry(self, name: str, entry: Entry) -> Entry:
+    def entry[Entry: (SourceEntry, SinkEntry)](self, name: str, entry: Entry) -> Entry:
         """Return a source or a sink that names its connection."""
         if entry.connection is not None:
             return entry

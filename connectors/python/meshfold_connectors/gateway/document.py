@@ -6,7 +6,7 @@ module parses those tables.
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -25,8 +25,6 @@ __all__ = (
     "may_be_gateway",
     "read_document",
 )
-
-T = TypeVar("T")
 
 
 class _Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -125,7 +123,7 @@ def read_document(
     if variables is not None:
         document = substituted(document, name, node, variables)
 
-    def entries(key: str, kind: type[T]) -> dict[str, T]:
+    def entries[T](key: str, kind: type[T]) -> dict[str, T]:
         table = convert(document.pop(key, {}), dict[str, Any], f"{name}: {key}")
         return {own: convert(entry, kind, f"{name}: {key}.{own:.100}") for own, entry in table.items()}
 

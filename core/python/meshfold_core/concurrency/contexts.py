@@ -3,15 +3,13 @@
 import types
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 __all__ = ("run_in_context",)
 
-T = TypeVar("T")
-
 
 @types.coroutine
-def run_in_context(context: Context, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def run_in_context[T](context: Context, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await a coroutine in the current task, and run each of its steps in `context` (PEP 567)."""
     resume: Callable[[Any], Any] = work.send
     value: object = None

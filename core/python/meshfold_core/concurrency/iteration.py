@@ -8,7 +8,7 @@ import contextlib
 import time
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.concurrency.closing import Closing
@@ -19,9 +19,8 @@ if TYPE_CHECKING:
 
 __all__ = ("Blocking", "Stream", "Wake")
 
-T = TypeVar("T")
 #: The result of a poll: one item, `()` at the end, or None if there is no item yet.
-PollResult = tuple[T] | tuple[()] | None
+type PollResult[T] = tuple[T] | tuple[()] | None
 
 
 class Wake:
@@ -40,7 +39,7 @@ class Wake:
                 with contextlib.suppress(RuntimeError):
                     loop.call_soon_threadsafe(event.set)
 
-    async def until(self, look: Callable[[], T | None]) -> T:
+    async def until[T](self, look: Callable[[], T | None]) -> T:
         """Call `look` after each wake-up until it returns something other than None, and return that.
 
         If the call is cancelled, no item is consumed.
@@ -59,7 +58,7 @@ class Wake:
                 self._waiting.pop(event, None)
 
 
-class Blocking(Iterator[T]):
+class Blocking[T](Iterator[T]):
     """An iterator that blocks its thread until an item is available.
 
     It ends after the timeout, or at the end of the items.
@@ -96,7 +95,7 @@ class Blocking(Iterator[T]):
         return item
 
 
-class Stream(Closing, Generic[T]):
+class Stream[T](Closing):
     """The events of a route or the results of a pipeline, in order. Returned by the `stream` methods.
 
     Read it with `async for`, or with `for` outside an event loop. It closes when it is garbage-collected. Any

@@ -29,7 +29,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, Self, TypeVar
+from typing import Any, Final, Protocol, Self
 
 from meshfold_core.concurrency.exception_log import ExceptionLog, Redact
 from meshfold_core.concurrency.problem_log import REJECTED, LoggingSink
@@ -40,7 +40,6 @@ from meshfold_core.logs import get_logger
 
 __all__ = ("OnFailure", "ProblemSink", "Scope", "error_text")
 
-T = TypeVar("T")
 
 EXPECTED: Final = (MeshfoldError, OSError)
 #: The default backoff between attempts.
@@ -163,7 +162,7 @@ class Scope:
 
     # Tasks
 
-    def spawn(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a task. Any error that it raises is a failure.
 
         The task may be cancelled. A closed scope cancels it before it starts.
@@ -174,7 +173,7 @@ class Scope:
         """Like `spawn`, but callable from any thread. The task starts soon afterwards."""
         self.call_soon_threadsafe(lambda: self.spawn(name, work()))
 
-    def isolate(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def isolate[T](self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a task that handles input from another process, so that no input can crash this one.
 
         An expected error is only logged. Any other error is a problem until a task with the same name
@@ -183,7 +182,7 @@ class Scope:
         """
         return self._start(name, work, self._isolated_ended)
 
-    def _start(
+    def _start[T](
         self, name: str, work: Coroutine[Any, Any, T], ended: Callable[[str, asyncio.Task[object]], None]
     ) -> asyncio.Task[T]:
         task = self.loop.create_task(work, name=f"{self._path}: {name}")

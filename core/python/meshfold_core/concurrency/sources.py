@@ -3,21 +3,19 @@
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from meshfold_core.concurrency.iteration import Wake
 from meshfold_core.errors import QueueFull, WiringError
 
 __all__ = ("Observable", "values_of")
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 #: How many values of an observable may wait.
 AHEAD_MAX: Final = 65_536
 
 
-class Observable(Protocol[T_co]):
+class Observable[T_co](Protocol):
     """An observable of ReactiveX. `subscribe` returns an object with the method `dispose`."""
 
     def subscribe(
@@ -32,7 +30,9 @@ class Observable(Protocol[T_co]):
 
 
 @contextlib.asynccontextmanager
-async def values_of(source: AsyncIterable[T] | Observable[T], route: str) -> AsyncGenerator[AsyncIterable[T]]:
+async def values_of[T](
+    source: AsyncIterable[T] | Observable[T], route: str
+) -> AsyncGenerator[AsyncIterable[T]]:
     """Provide the values of a source. An observable stays subscribed for the duration of the block.
 
     :raises WiringError: if the source is neither an async iterable nor an observable
@@ -54,7 +54,7 @@ async def values_of(source: AsyncIterable[T] | Observable[T], route: str) -> Asy
         subscription.dispose()
 
 
-class _Observer(Generic[T]):
+class _Observer[T]:
     """Queues what an observable sends from any thread, for one task."""
 
     def __init__(self, route: str) -> None:

@@ -8,7 +8,7 @@ import contextlib
 import random
 from collections.abc import Awaitable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
@@ -25,7 +25,6 @@ __all__ = (
     "wait_for_event",
 )
 
-T = TypeVar("T")
 
 _log = get_logger("meshfold")
 
@@ -109,7 +108,7 @@ class Subtasks:
     def __init__(self) -> None:
         self._tasks: list[asyncio.Task[Any]] = []
 
-    def start(self, work: Awaitable[T]) -> asyncio.Task[T]:
+    def start[T](self, work: Awaitable[T]) -> asyncio.Task[T]:
         """Run `work` as a task."""
         task = _named_task(work)
         self._tasks.append(task)
@@ -127,7 +126,7 @@ class Subtasks:
                     _log_lost_error(task, raised)
 
 
-def _named_task(work: Awaitable[T]) -> asyncio.Task[T]:
+def _named_task[T](work: Awaitable[T]) -> asyncio.Task[T]:
     async def wait() -> T:
         return await work
 
@@ -141,7 +140,7 @@ def _log_lost_error(task: asyncio.Task[Any], raised: BaseException | None = None
         _log.error("%s has failed", task.get_name(), exc_info=error)
 
 
-async def first_of(*works: Awaitable[T]) -> T:
+async def first_of[T](*works: Awaitable[T]) -> T:
     """Run coroutines until the first completes, cancel the rest, and return or raise its outcome."""
     async with Subtasks() as subtasks:
         tasks = [subtasks.start(work) for work in works]
@@ -149,7 +148,7 @@ async def first_of(*works: Awaitable[T]) -> T:
         return next(task for task in tasks if task.done()).result()
 
 
-async def all_of(works: Iterable[Awaitable[T]]) -> list[T]:
+async def all_of[T](works: Iterable[Awaitable[T]]) -> list[T]:
     """Run coroutines until all have ended.
 
     Return their results in order, or raise the exception of the first that has one.
@@ -161,7 +160,7 @@ async def all_of(works: Iterable[Awaitable[T]]) -> list[T]:
         return [task.result() for task in tasks]
 
 
-async def uninterrupted(work: Awaitable[T]) -> T:
+async def uninterrupted[T](work: Awaitable[T]) -> T:
     """Run an operation that must not be interrupted, such as a disk write.
 
     See `wait_despite_cancellation`.
@@ -188,7 +187,7 @@ async def wait_despite_cancellation(task: asyncio.Task[Any]) -> None:
         raise
 
 
-def settle(future: asyncio.Future[T], result: T, failure: Exception | None) -> None:
+def settle[T](future: asyncio.Future[T], result: T, failure: Exception | None) -> None:
     """Resolve a future with a failure or result, unless it was cancelled. Call it in the future's loop."""
     if future.cancelled():
         return

@@ -1,7 +1,7 @@
 """Connections: publish every event of a route or mailbox on another route."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.errors import WiringError
 from meshfold_core.flow.mailbox import Mailbox, MailboxConfig
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Connection", "connect", "connections", "disconnect", "policy_between")
 
-T = TypeVar("T")
-
 
 @dataclass(slots=True, kw_only=True)
 class Connection(FlowNote):
@@ -35,7 +33,7 @@ class Connection(FlowNote):
     queued: bool = False
 
 
-def connect(
+def connect[T](
     graph: Kernel,
     settings: FlowSettings,
     source: Route[T] | Mailbox[T],
@@ -76,7 +74,7 @@ def policy_between(
     return settings.policy_of(out, into, edge=edge, mailboxes=mailboxes)
 
 
-def _queued(graph: Kernel, source: Route[T], sink: Route[T], policy: FlowPolicy) -> Mailbox[T]:
+def _queued[T](graph: Kernel, source: Route[T], sink: Route[T], policy: FlowPolicy) -> Mailbox[T]:
     """Connect two routes through a queue with the window of the credit class."""
     window = CREDIT_CLASSES[policy.credit_class or "default"]
     overflow = policy.overflow or Overflow.BLOCK

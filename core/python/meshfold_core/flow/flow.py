@@ -1,7 +1,7 @@
 """The `graph.flow` API: flow policies, credit, retention and taint bounds."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.flow import credit
@@ -35,8 +35,6 @@ if TYPE_CHECKING:
     from meshfold_core.schema import Schema
 
 __all__ = ("Flow",)
-
-T = TypeVar("T")
 
 
 class Flow:
@@ -191,7 +189,7 @@ class Flow:
         """Return the declared taints of a route, and every taint that its events have had."""
         return taint_bound(self._graph, r)
 
-    def ephemeral(
+    def ephemeral[T](
         self,
         owner: str,
         family: str,

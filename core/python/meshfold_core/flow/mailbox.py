@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass, field
 from os import PathLike
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar, Unpack, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack, get_args
 
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.concurrency.iteration import Wake
@@ -50,7 +50,6 @@ __all__ = (
     "snapshot_of",
 )
 
-T = TypeVar("T")
 DeliveryMode = Literal["mpsc_serial", "mpmc_unique", "mpmc_replicated", "key_affine"]
 OrderingPolicy = Literal[
     "fifo",
@@ -173,7 +172,7 @@ class MailboxSnapshot:
     producers: dict[tuple[bytes, bytes], int]
 
 
-class Delivery(Generic[T]):
+class Delivery[T]:
     """A mailbox entry that is leased to one consumer.
 
     Use it as a context manager. Leaving the block normally acknowledges the entry, and an exception returns
@@ -236,7 +235,7 @@ class Delivery(Generic[T]):
                 self.nack(reason=f"{type(error).__name__}: {error}")
 
 
-class Consumer(Closing, Generic[T]):
+class Consumer[T](Closing):
     """A member of a consumer group. Created by `Mailbox.consumer`.
 
     Closing it returns its unacknowledged entries to the mailbox and ends its loops.
@@ -316,7 +315,7 @@ class Consumer(Closing, Generic[T]):
         self._mailbox.ready()
 
 
-class Mailbox(Edge, Generic[T]):
+class Mailbox[T](Edge):
     """A bounded queue whose consumers acknowledge entries. Created by `Graph.mailbox`.
 
     Publish with `publish` or on the route `ingress`. Read with a `consumer`, or `connect` the mailbox to a
@@ -463,7 +462,7 @@ class MailboxSink(Edge):
         self._sinks.pop(self._member, None)
 
 
-def install_mailbox(
+def install_mailbox[T](
     graph: GraphBase,
     name: str,
     config: MailboxConfig,

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from meshfold_core.kernel.edge import EdgeNote
 from meshfold_native import notes
@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from meshfold_native import GraphBase
 
 __all__ = ("FlowNote", "RemoteReader", "TapNote", "notes_of")
-
-N = TypeVar("N")
 
 
 @dataclass(slots=True)
@@ -49,6 +47,6 @@ class TapNote(FlowNote):
     readers: Callable[[], Iterable[RemoteReader]] | None = None
 
 
-def notes_of(graph: GraphBase, kind: type[N]) -> dict[int, N]:
+def notes_of[N](graph: GraphBase, kind: type[N]) -> dict[int, N]:
     """Return the notes of one type by the number of their edge, in the order the edges were created."""
     return {number: note for number, note in notes(graph).items() if isinstance(note, kind)}

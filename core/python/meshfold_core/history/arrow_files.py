@@ -8,7 +8,7 @@ holds the route, and its final, empty batch holds the gaps.
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 
 from meshfold_core.errors import ConfigError, DecodeError, WiringError
 from meshfold_core.formats import Format
@@ -31,7 +31,6 @@ except ImportError:
 
 __all__ = ("ArrowFile", "ParquetFile", "read_arrow_file")
 
-T = TypeVar("T")
 
 _VERSION: Final = b"meshfold.version"
 _ROUTE: Final = b"meshfold.route"
@@ -104,7 +103,7 @@ class ArrowFile:
         self._writer.close()
 
 
-def read_arrow_file(path: Path, route: Route[T]) -> tuple[list[Event[T]], list[Gap]]:
+def read_arrow_file[T](path: Path, route: Route[T]) -> tuple[list[Event[T]], list[Gap]]:
     """Return the events and the gaps of a file. Raises the same errors as `History.load`."""
     try:
         file = path.open("rb")
@@ -121,7 +120,7 @@ def read_arrow_file(path: Path, route: Route[T]) -> tuple[list[Event[T]], list[G
             ) from None
 
 
-def _read(reader: Any, path: Path, route: Route[T]) -> tuple[list[Event[T]], list[Gap]]:
+def _read[T](reader: Any, path: Path, route: Route[T]) -> tuple[list[Event[T]], list[Gap]]:
     about: dict[bytes, bytes] = reader.schema.metadata or {}
     Format.HISTORY.check(int(about[_VERSION]), path)
     saved = Address.parse(about[_ROUTE].decode())

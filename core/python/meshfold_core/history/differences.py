@@ -4,18 +4,16 @@ import json
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from meshfold_core.history.gap import time_text
 from meshfold_core.model.event import Event
 
 __all__ = ("ResultDifference", "differences_of")
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class ResultDifference(Generic[T]):
+class ResultDifference[T]:
     """A result that only one of two histories has, or that has another value there."""
 
     kind: Literal["added", "removed", "changed"]
@@ -72,7 +70,7 @@ def _key_and_value(event: Event[Any]) -> Hashable:
     return event.full_key, json.dumps(schema.plain(event.value), sort_keys=True, default=str)
 
 
-def differences_of(
+def differences_of[T](
     before: Sequence[Event[Any]], after: Sequence[Event[T]], tolerance_ns: int
 ) -> list[ResultDifference[T]]:
     """Return the differences in the order of their times. See `History.differences`."""

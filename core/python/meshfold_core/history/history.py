@@ -13,7 +13,7 @@ Invariants:
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, overload
 
 from meshfold_core.durations import EventDuration, event_ns
 from meshfold_core.extras import require_extra
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
 
 __all__ = ("History",)
 
-T = TypeVar("T")
-U = TypeVar("U")
 
 #: The number of events in each write to a file.
 WRITTEN_MAX: Final = 65_536
@@ -47,7 +45,7 @@ WRITTEN_MAX: Final = 65_536
         "events": "iterate over the history itself",
     }
 )
-class History(Generic[T]):
+class History[T]:
     """The past events of a route, in timestamp order. Returned by `Node.history` and `History.load`.
 
     `to_pandas` converts it to a dataframe. Libraries that accept Arrow data accept it directly:
@@ -159,7 +157,7 @@ class History(Generic[T]):
             writer.finish(self.gaps)
 
     @staticmethod
-    def load(path: str | Path, route: Route[U]) -> History[U]:
+    def load[U](path: str | Path, route: Route[U]) -> History[U]:
         """Read an `.arrow` file written by `save` or `meshfold route export`. No mesh or key is needed.
 
         :param route: the route that was saved. Its schema may have changed, as for any reader
@@ -222,7 +220,7 @@ class Outputs(Mapping[Route[Any], History[Any]]):
     def __init__(self, histories: dict[Route[Any], History[Any]]) -> None:
         self._histories = histories
 
-    def __getitem__(self, route: Route[U]) -> History[U]:
+    def __getitem__[U](self, route: Route[U]) -> History[U]:
         if route not in self._histories:
             raise KeyError(f"the pipeline does not write {route!r}, but {list(self._histories)}")
         return self._histories[route]

@@ -1,6 +1,6 @@
 """Ephemeral routes: private, not replayable, and removed with all their state after a fixed time."""
 
-from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
+from typing import TYPE_CHECKING, Unpack
 
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.errors import WiringError
@@ -15,10 +15,8 @@ if TYPE_CHECKING:
 
 __all__ = ("Ephemeral", "make_ephemeral")
 
-T = TypeVar("T")
 
-
-class Ephemeral(Closing, Generic[T]):
+class Ephemeral[T](Closing):
     """An ephemeral route, together with its owner's access to it. Created by `Flow.ephemeral`.
 
     Its events are tainted DET_NONREPLAYABLE, or DET_SEEDED_ENTROPY if they record a seed. The graph does not
@@ -83,7 +81,7 @@ class Ephemeral(Closing, Generic[T]):
         end_route(self._graph, self.route)
 
 
-def make_ephemeral(
+def make_ephemeral[T](
     graph: Kernel, owner: str, family: str, stream: str, schema: Schema[T], ttl_s: float, seed: int | None
 ) -> Ephemeral[T]:
     """Create an ephemeral route; see `Flow.ephemeral`."""

@@ -18,7 +18,7 @@ import time
 import weakref
 from collections.abc import AsyncIterable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, Unpack
 
 from meshfold_core.concurrency.async_functions import is_async
 from meshfold_core.concurrency.closing import Closing
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Kernel", "SeqRange", "device_host_of", "hooks_of", "set_device_host", "set_hooks")
 
-T = TypeVar("T")
 
 #: Default capacity of the queue of a stream or a queued observer, in events.
 QUEUE_EVENTS = 1024
@@ -117,7 +116,7 @@ class Kernel(GraphBase, Closing):
         set_fetcher(self, weakref.ref(self))
         return self
 
-    async def apublish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+    async def apublish[T](self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish a value like `publish`, but wait for capacity without blocking the event loop.
 
         If the call is cancelled, nothing is published.
@@ -140,7 +139,7 @@ class Kernel(GraphBase, Closing):
 
                 await wait_for_capacity(self, r, since)
 
-    def publish_many(
+    def publish_many[T](
         self,
         r: Route[T],
         values: Iterable[T] | Any,
@@ -166,7 +165,7 @@ class Kernel(GraphBase, Closing):
         first, last = publish_all(self, r, values, times, list(keys) if keys else None)
         return SeqRange(first, last)
 
-    def feed(self, r: Route[T], values: Iterable[T]) -> int:
+    def feed[T](self, r: Route[T], values: Iterable[T]) -> int:
         """Publish the values of an iterable as it produces them, and return their count.
 
         If all values are already available, use `publish_many`. For an async iterator or an observable, use
@@ -184,7 +183,7 @@ class Kernel(GraphBase, Closing):
             count += 1
         return count
 
-    async def afeed(self, r: Route[T], source: AsyncIterable[T] | Observable[T]) -> int:
+    async def afeed[T](self, r: Route[T], source: AsyncIterable[T] | Observable[T]) -> int:
         """Publish the values of an async iterator or ReactiveX observable, and return their count.
 
         The call returns when the source ends. Like `apublish`, it waits for credit. An observable does not
@@ -207,7 +206,7 @@ class Kernel(GraphBase, Closing):
                 count += 1
         return count
 
-    def latest_by_key(self, r: Route[T]) -> dict[FullKey, Event[T]]:
+    def latest_by_key[T](self, r: Route[T]) -> dict[FullKey, Event[T]]:
         """Return the newest retained event of every key, oldest first.
 
         An event is under its `full_key`, so events without a key are under None, and those of a device under
@@ -221,7 +220,7 @@ class Kernel(GraphBase, Closing):
         """
         return EventsByKey((event.full_key, event) for event in newest(self, r))
 
-    def replay(self, r: Route[T], *, first_seq: int = 1, last_seq: int | None = None) -> Replayed[T]:
+    def replay[T](self, r: Route[T], *, first_seq: int = 1, last_seq: int | None = None) -> Replayed[T]:
         """Return the retained events of a route, oldest first, and the missing sequence number ranges.
 
         Other readers are not affected. Events of remote producers are included, with their own sequence
@@ -236,7 +235,7 @@ class Kernel(GraphBase, Closing):
         """
         return replay(self, r, first_seq, last_seq)
 
-    def observe(
+    def observe[T](
         self,
         r: Route[T],
         fn: Callable[[Any], Any],
@@ -333,7 +332,7 @@ class Kernel(GraphBase, Closing):
         set_note(self, queue.edge, note)
         return queue, note
 
-    def on(
+    def on[T](
         self, r: Route[T], **options: Any
     ) -> Callable[[Callable[[Event[T]], Any]], Callable[[Event[T]], Any]]:
         """Return a decorator that observes a route with the decorated function.
@@ -355,7 +354,7 @@ class Kernel(GraphBase, Closing):
 
         return attach
 
-    def stream(
+    def stream[T](
         self,
         r: Route[T],
         *,

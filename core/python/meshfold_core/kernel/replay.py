@@ -1,7 +1,7 @@
 """Replay of a route's retained events, including a report of the gaps."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.model.event import Event
 from meshfold_native import kept as kept_events
@@ -13,11 +13,9 @@ if TYPE_CHECKING:
 
 __all__ = ("Replayed", "replay")
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Replayed(Generic[T]):
+class Replayed[T]:
     """Retained events, oldest first, and the missing ranges.
 
     :param missing: ranges (first, last) of this graph's sequence numbers that were requested but are no
@@ -28,7 +26,7 @@ class Replayed(Generic[T]):
     missing: list[tuple[int, int]]
 
 
-def replay(graph: GraphBase, r: Route[T], since: int, until: int | None) -> Replayed[T]:
+def replay[T](graph: GraphBase, r: Route[T], since: int, until: int | None) -> Replayed[T]:
     """Return the retained events of a route; see `Kernel.replay`."""
     kept: list[Any] = [
         event

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from meshfold_core.concurrency.iteration import Blocking, Stream, Wake
 from meshfold_core.durations import Duration, to_seconds
@@ -18,10 +18,8 @@ if TYPE_CHECKING:
 
 __all__ = ("EventStream",)
 
-T = TypeVar("T")
 
-
-class EventStream(Subscription, Stream[Event[T]], Generic[T]):
+class EventStream[T](Subscription, Stream[Event[T]]):
     """The `Stream` of a route, with counters and columnar access.
 
     Read it with `async for event in stream` or `for event in stream.blocking(timeout)`. It closes when it is

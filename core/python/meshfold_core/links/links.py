@@ -1,7 +1,7 @@
 """The `graph.links` API: links, taps and inlets."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.errors import WiringError
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Links",)
 
-T = TypeVar("T")
 #: Maximum number of links of one graph.
 LINKS_MAX: Final = 1024
 
@@ -124,7 +123,7 @@ class Links:
             )
         return link
 
-    def bridge(
+    def bridge[T](
         self,
         source: Route[T],
         sink: Route[T],

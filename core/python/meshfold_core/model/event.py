@@ -1,19 +1,18 @@
 """`Event`: a published value with its envelope."""
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshfold_core.model.keys import FullKey
 from meshfold_native import Event
 
 __all__ = ("Event", "EventsByKey", "event_document", "queried_event")
 
-T = TypeVar("T")
 
 #: Queries do not decode larger payloads, so their cost is about the same on every route.
 QUERIED_BYTES_MAX: Final = 64 * 1024
 
 
-class EventsByKey(dict[FullKey, Event[T]]):
+class EventsByKey[T](dict[FullKey, Event[T]]):
     """A dictionary of events that notebooks show as a table."""
 
     def _repr_html_(self) -> str:

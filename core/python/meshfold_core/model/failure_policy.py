@@ -6,7 +6,7 @@ Actors accept all policies. Mailboxes, writes and sensors accept only `Retry`.
 import contextlib
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol, TypeAlias
 
 import msgspec
 
@@ -29,8 +29,6 @@ __all__ = (
     "mark_unfetched",
     "plain_retry",
 )
-
-T = TypeVar("T")
 
 
 class SleepingClock(Protocol):
@@ -117,7 +115,7 @@ class Retry(_Policy, frozen=True, tag="retry"):
         except OverflowError:
             return longest if first else 0.0
 
-    def call(self, function: Callable[[], T], clock: SleepingClock | None = None) -> T:
+    def call[T](self, function: Callable[[], T], clock: SleepingClock | None = None) -> T:
         """Call `function` until it succeeds, and return its result. The thread sleeps between the attempts.
 
         :param clock: the clock to sleep on. The default is the system clock

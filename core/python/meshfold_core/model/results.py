@@ -5,7 +5,7 @@ All updates of a result have the same route, device, time and `result_id`. Their
 """
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
@@ -21,7 +21,6 @@ __all__ = (
     "result_key",
 )
 
-T = TypeVar("T")
 
 #: The tag of the route, the device and the `result_id`.
 ResultKey: TypeAlias = tuple[bytes, str | None, int | None]
@@ -50,7 +49,7 @@ def result_key(event: Event[Any]) -> ResultKey:
     return event.route.addr.tag, event.device, event.result_id
 
 
-def last_updates(events: Sequence[Event[T]]) -> Sequence[Event[T]]:
+def last_updates[T](events: Sequence[Event[T]]) -> Sequence[Event[T]]:
     """Omit each provisional event whose result has a final event or a later update among these events."""
     if not any(event.provisional for event in events):
         return events

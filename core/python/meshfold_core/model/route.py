@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 from types import UnionType
-from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, get_args, overload
+from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack, get_args, overload
 
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import SchemaMismatch, WiringError
@@ -28,8 +28,6 @@ __all__ = (
     "route",
 )
 
-T = TypeVar("T")
-U = TypeVar("U")
 Secrecy = Literal["sealed", "group", "none"]
 #: The `max_age` of events that can be arbitrarily old.
 UNBOUNDED_NS: Final = 2**63 - 1
@@ -70,7 +68,7 @@ class _StorageOptions(TypedDict, total=False):
     lazy_bytes: int | None
 
 
-class Route(RouteBase, Generic[T]):
+class Route[T](RouteBase):
     """A typed address that values are published to and read from. Create one with `route()`.
 
     Routes are immutable. Two routes are equal if their addresses and schemas are equal.
@@ -268,7 +266,7 @@ class Route(RouteBase, Generic[T]):
         """
         return cls(Address.parse(text), schema)
 
-    def derivative_route(self, stream: str, *, schema: Schema[U]) -> Route[U]:
+    def derivative_route[U](self, stream: str, *, schema: Schema[U]) -> Route[U]:
         """Return a route for another stream with the same owner, family, plane, layer, variant and secrecy.
 
         >>> celsius.derivative_route("peak", schema=Schema.float())
@@ -303,7 +301,7 @@ class _Options(_StorageOptions, total=False):
 
 
 @overload
-def route(path: str, /, schema: Schema[T] | type[T], **options: Unpack[_Options]) -> Route[T]: ...
+def route[T](path: str, /, schema: Schema[T] | type[T], **options: Unpack[_Options]) -> Route[T]: ...
 
 
 @overload
@@ -311,7 +309,7 @@ def route(path: str, /, schema: UnionType, **options: Unpack[_Options]) -> Route
 
 
 @overload
-def route(
+def route[T](
     owner: str, family: str, stream: str, /, schema: Schema[T] | type[T], **options: Unpack[_Options]
 ) -> Route[T]: ...
 
@@ -564,7 +562,7 @@ def _retention_text(retention: Duration | None) -> str | None:
     return retention if isinstance(retention, str) else f"{math.ceil(seconds)}s"
 
 
-def check_route(given: Route[T]) -> Route[T]:
+def check_route[T](given: Route[T]) -> Route[T]:
     """Return the argument if it is a route, and raise `WiringError` otherwise."""
     if not isinstance(given, Route):  # pyright: ignore[reportUnnecessaryIsInstance]
         name = given if isinstance(given, str) else "owner/family/stream"

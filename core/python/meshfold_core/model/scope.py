@@ -1,14 +1,11 @@
 """Helpers that declare the usual routes of one device without repeating owner and family."""
 
 from dataclasses import dataclass
-from typing import TypeVar
 
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
 
 __all__ = ("RouteScope", "logical_routes")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,19 +18,19 @@ class RouteScope:
     owner: str
     family: str
 
-    def read_event(self, stream: str, *, schema: Schema[T]) -> Route[T]:
+    def read_event[T](self, stream: str, *, schema: Schema[T]) -> Route[T]:
         """Return the route for discrete events: `read.logical.<owner>.<family>.<stream>.event`."""
         return route(self.owner, self.family, stream, schema=schema, variant="event")
 
-    def read_state(self, stream: str, *, schema: Schema[T]) -> Route[T]:
+    def read_state[T](self, stream: str, *, schema: Schema[T]) -> Route[T]:
         """Return the route for measurements: `read.logical.<owner>.<family>.<stream>.meta`."""
         return route(self.owner, self.family, stream, schema=schema)
 
-    def write_request(self, stream: str, *, schema: Schema[T]) -> Route[T]:
+    def write_request[T](self, stream: str, *, schema: Schema[T]) -> Route[T]:
         """Return the route for write requests: `write.logical.<owner>.<family>.<stream>.request`."""
         return route(self.owner, self.family, stream, schema=schema, plane="write", variant="request")
 
-    def state(self, stream: str, *, schema: Schema[T]) -> Route[T]:
+    def state[T](self, stream: str, *, schema: Schema[T]) -> Route[T]:
         """Return the route for the current state: `state.logical.<owner>.<family>.<stream>.state`."""
         return route(self.owner, self.family, stream, schema=schema, plane="state", variant="state")
 

@@ -5,7 +5,7 @@ They run in the engine. `graph.operators()` lists each one with its counters. Cl
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_core.durations import Duration, event_ns, positive_ns
 from meshfold_core.model.arguments import check_choice, reject_unused
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 __all__ = ("capacitor", "resistor", "watchdog")
 
-T = TypeVar("T")
 #: The overflow rules of a capacitor. `block` is missing, because a capacitor never makes publishers wait.
 _OVERFLOW: Final = (Overflow.LATEST, Overflow.DROP_OLDEST, Overflow.DROP_NEWEST, Overflow.REJECT)
 _PROGRESS: Final = ("auto", "epoch", "seq", "time", "value")
@@ -45,7 +44,7 @@ def capacitor(
     return Stage("capacitor", config, ports, {side: r for side, r in sides.items() if r is not None})
 
 
-def resistor(
+def resistor[T](
     gate: Callable[[T], bool] | Route[bool] | None, release: Route[Any] | None, repeat: str
 ) -> Iterator[Stage]:
     """Yield the stages of `Graph.resistor`."""
@@ -64,7 +63,7 @@ def _progress(after: Duration) -> int:
     return event_ns(after, "after") if isinstance(after, str | timedelta) else int(after)
 
 
-def watchdog(
+def watchdog[T](
     graph: Kernel, output: Route[T], after: Duration, clock: Route[Any] | None, progress: str, pulse: T | None
 ) -> Stage:
     """Return the stage of `Graph.watchdog`."""

@@ -242,7 +242,7 @@ def _operation_text(name: str, args: list[Any]) -> str:
         return f"{_operand(args[0])}[{unparse(args[1])}]"
     texts = [unparse(arg) for arg in args]
     if name == "object":
-        return "{" + ", ".join(map("{}: {}".format, texts[::2], texts[1::2])) + "}"
+        return "{" + ", ".join(map("{}: {}".format, texts[::2], texts[1::2], strict=True)) + "}"
     return f"[{', '.join(texts)}]" if name == "list" else f"{name}({', '.join(texts)})"
 
 

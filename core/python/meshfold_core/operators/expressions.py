@@ -9,7 +9,7 @@ import datetime
 import enum
 import math
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, Union, cast
+from typing import Any, Final, Literal, TypeAlias, Union, cast
 from uuid import UUID
 
 from meshfold_core.durations import instant_ns
@@ -53,7 +53,6 @@ __all__ = (
     "value",
 )
 
-R_co = TypeVar("R_co", covariant=True)
 Operand: TypeAlias = Union["Expr", int, float, str, bool, None, datetime.date, UUID, enum.Enum]
 Rounding: TypeAlias = Literal["even", "away", "up", "down", "zero"]
 
@@ -441,7 +440,7 @@ def greatest(a: Operand, b: Operand) -> Expr:
 
 
 @dataclass(frozen=True, slots=True)
-class Aggregate(Generic[R_co]):
+class Aggregate[R_co]:
     """A result computed over several events: the last `size`, all so far, or those of a window.
 
     Created by `mean`, `count` and so on.

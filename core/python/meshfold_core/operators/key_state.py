@@ -13,7 +13,7 @@ Invariants:
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Generic, Self, TypeAlias, TypeVar
+from typing import Any, Final, Self, TypeAlias
 
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Instant, instant_ns
@@ -24,7 +24,6 @@ from meshfold_native import describe_key, refuse_coroutine, split_key
 
 __all__ = ("KeyState", "Process", "filter_as_process", "scan_as_process")
 
-S = TypeVar("S")
 
 #: The kinds of rows, as in `user_state.rs`.
 _TAKEN: Final = 0
@@ -44,7 +43,7 @@ _Row: TypeAlias = tuple[int, str | None, int, Any]
 _Entry: TypeAlias = tuple[Any, int, tuple[int, ...]]
 
 
-class KeyState(Generic[S]):
+class KeyState[S]:
     """The state of one key, as passed to the functions of `Pipeline.process`.
 
     It is valid only during that call.

@@ -2,9 +2,7 @@
 
 import inspect
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, get_origin
-
-from typing_extensions import is_typeddict
+from typing import TYPE_CHECKING, Any, get_origin, is_typeddict
 
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.stage import PASSING, Stage, computed

@@ -8,7 +8,7 @@ The methods for rates, keyed state, windows and joins are in `methods/`.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Unpack, cast, overload
 
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, event_ns, positive_ns
@@ -58,8 +58,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Pipeline",)
 
-T = TypeVar("T")
-U = TypeVar("U")
 #: Maximum number of routes of one `switch`.
 _CASES_MAX: Final = 16
 _WINDOWS: Final = (
@@ -101,7 +99,7 @@ _ADVICE: Final = {
 
 
 @explain_guesses(_ADVICE)
-class Pipeline(
+class Pipeline[T, End = Any](
     RateMethods[T, End],
     StateMethods[T, End],
     TimeWindowMethods[T, End],
@@ -133,7 +131,7 @@ class Pipeline(
     # Single values
 
     @overload
-    def map(
+    def map[U](
         self, f: Aggregate[U], *, keys_max: int | None = None, expire: EventDuration | None = None
     ) -> Pipeline[U, End]: ...
 
@@ -141,7 +139,7 @@ class Pipeline(
     def map(self, f: Expr) -> Pipeline[Any, End]: ...
 
     @overload
-    def map(self, f: Callable[[T], U]) -> Pipeline[U, End]: ...
+    def map[U](self, f: Callable[[T], U]) -> Pipeline[U, End]: ...
 
     def map(
         self,
@@ -206,7 +204,7 @@ class Pipeline(
             return self.stage(with_key, passed, computed("map", field(1), "map"))
         return self.stage(computed("filter", f, "filter"))
 
-    def flat_map(self, f: Callable[[T], Iterable[U]]) -> Pipeline[U, End]:
+    def flat_map[U](self, f: Callable[[T], Iterable[U]]) -> Pipeline[U, End]:
         """Replace each value with the items of `f(value)`, in order.
 
         >>> with graph.pipe(alarm).flat_map(str.split).stream() as words:
@@ -408,7 +406,7 @@ class Pipeline(
         ports = tuple(Port(0, r, replay=self._replay) for r in others)
         return self.stage(Stage("union", ports=ports)) if ports else self
 
-    def switch(
+    def switch[U](
         self,
         cases: Mapping[Any, Route[U]],
         *,

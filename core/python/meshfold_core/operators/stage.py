@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
-import typing_extensions
-
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.expressions import Aggregate, Expr
@@ -21,7 +19,6 @@ __all__ = (
     "PASSING",
     "STATELESS",
     "EachKey",
-    "End",
     "Fold",
     "Port",
     "Scan",
@@ -30,8 +27,6 @@ __all__ = (
     "working_copy",
 )
 
-#: What the end of a pipeline returns: an `Operator` in a graph, and a `Consumer` on a node.
-End = typing_extensions.TypeVar("End", default=Any)
 
 #: The stages whose results are values of their input.
 PASSING: Final = frozenset(

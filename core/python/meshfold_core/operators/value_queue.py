@@ -2,20 +2,19 @@
 
 import threading
 from collections import deque
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from meshfold_core.kernel.queue_note import QueueLevels, QueueNote
 from meshfold_core.model.arguments import check_capacity
 
 __all__ = ("ValueQueue",)
 
-T = TypeVar("T")
 
 #: Values that can be kept beyond the capacity, as in the queues of the engine.
 BEYOND_MAX: Final = 1 << 24
 
 
-class ValueQueue(QueueNote, Generic[T]):
+class ValueQueue[T](QueueNote):
     """A bounded queue for any thread. When it is full, it drops the oldest value that is not kept.
 
     :raises WiringError: if the capacity is below 1

@@ -1,7 +1,7 @@
 """A stream of pipeline results that are not published on a route."""
 
 import contextlib
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.concurrency.iteration import Stream, Wake
@@ -13,10 +13,8 @@ if TYPE_CHECKING:
 
 __all__ = ("ValueFeed", "ValueStream")
 
-T = TypeVar("T")
 
-
-class ValueFeed(Closing, Generic[T]):
+class ValueFeed[T](Closing):
     """The producer side of a stream, which the graph holds.
 
     It has no reference to the stream, so an abandoned stream can be garbage-collected.
@@ -41,7 +39,7 @@ class ValueFeed(Closing, Generic[T]):
         self.wake()
 
 
-class ValueStream(Stream[T], Generic[T]):
+class ValueStream[T](Stream[T]):
     """The `Stream` of a pipeline. Closing it removes the pipeline."""
 
     def __init__(self, feed: ValueFeed[T], operator: Operator) -> None:

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, Instant, event_ns
@@ -30,13 +30,12 @@ __all__ = (
     "time_window_stages",
 )
 
-T = TypeVar("T")
 
 Aggregates: TypeAlias = Aggregate[Any] | tuple[Aggregate[Any], ...] | Mapping[str, Aggregate[Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class WindowResult(Generic[T]):
+class WindowResult[T]:
     """The result of a window with `bounds=True`.
 
     >>> with graph.pipe(celsius).tumbling_window("1us", aggregate=count(), bounds=True).stream() as counts:
@@ -55,7 +54,7 @@ class WindowResult(Generic[T]):
     device: str | None = None
 
 
-class SessionOptions(TypedDict, Generic[T], total=False):
+class SessionOptions[T](TypedDict, total=False):
     """The arguments of every window of event time that do not change the type of its results."""
 
     expire: EventDuration | None
@@ -70,11 +69,11 @@ class SessionOptions(TypedDict, Generic[T], total=False):
     keys_max: int | None
 
 
-class TumblingOptions(SessionOptions[T], total=False):
+class TumblingOptions[T](SessionOptions[T], total=False):
     empty: bool
 
 
-class CalendarOptions(TumblingOptions[T], total=False):
+class CalendarOptions[T](TumblingOptions[T], total=False):
     zone: str
 
 

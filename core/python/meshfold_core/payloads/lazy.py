@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.durations import Duration, fields_to_seconds, to_seconds
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 __all__ = ("LazyPayloadSource", "OpenedPayload", "PayloadDemand", "PayloadPlane", "PayloadPolicy")
 
-T = TypeVar("T")
 PayloadRetention = Literal["inline", "separate_store", "external_store", "non_replayable"]
 #: Maximum number of sources of one route. A further source replaces the oldest.
 SOURCES_MAX: Final = 4096
@@ -141,7 +140,7 @@ class PayloadDemand:
     stored_bytes: int
 
 
-class OpenedPayload(Generic[T]):
+class OpenedPayload[T]:
     """An opened payload. Its value is decoded once, on first use.
 
     :param on_invalid: called with the reason if the value cannot be decoded

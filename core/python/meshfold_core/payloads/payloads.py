@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Protocol, Unpack, cast
 
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import PayloadDamaged, PayloadGone, TooLarge, WiringError
@@ -38,8 +38,6 @@ if TYPE_CHECKING:
     from meshfold_core.model.envelope import Envelope
 
 __all__ = ("PayloadState", "Payloads", "RemotePayloads", "fetch_input", "fetch_valid")
-
-T = TypeVar("T")
 
 
 class RemotePayloads(Protocol):
@@ -117,7 +115,7 @@ class Payloads:
             )
         self._planes[r] = PayloadPlane(r, policy, self._root._state.store_folder)
 
-    def publish(self, r: Route[T], source: LazyPayloadSource, **envelope: Unpack[Envelope]) -> Event[T]:
+    def publish[T](self, r: Route[T], source: LazyPayloadSource, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish an event whose payload is fetched only when a reader opens it.
 
         The event's `value` raises PayloadGone, because the payload is not in the event. Use `open` to get it.
@@ -130,7 +128,7 @@ class Payloads:
         """
         return cast("Event[T]", self._plane(r).publish(self._graph, r, source, envelope))
 
-    def publish_value(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+    def publish_value[T](self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Write a value to the route's payload store, and publish an event with a lazy payload for it.
 
         The value is on disk, unencrypted, before the event is published, and a node serves it after a
@@ -156,7 +154,9 @@ class Payloads:
             )
         return plane.publish_bytes(self._graph, data, envelope)
 
-    def publish_file(self, r: Route[T], path: PathLike[str] | str, **envelope: Unpack[Envelope]) -> Event[T]:
+    def publish_file[T](
+        self, r: Route[T], path: PathLike[str] | str, **envelope: Unpack[Envelope]
+    ) -> Event[T]:
         """Publish an event whose payload is a file. Readers fetch the ranges that they read.
 
         The call reads the file once, to hash it. The file must remain in place and unmodified, although it
@@ -174,7 +174,7 @@ class Payloads:
         root = source.index.root.hex()
         return plane.publish_chunks(self._graph, source, root, envelope, copy=plane.stores_all)
 
-    def forward(self, event: Event[T], sink: Route[T]) -> Event[T]:
+    def forward[T](self, event: Event[T], sink: Route[T]) -> Event[T]:
         """Publish the payload of an event on another route, without fetching it.
 
         The new event has the first as its parent.
@@ -200,7 +200,7 @@ class Payloads:
         root = Reference.parse(PayloadLocation.of(event).reference).root
         return self._plane(sink).publish_chunks(self._graph, source, root, envelope)
 
-    def open(self, event: Event[T] | Route[T], *, wait: bool = True) -> OpenedPayload[T]:
+    def open[T](self, event: Event[T] | Route[T], *, wait: bool = True) -> OpenedPayload[T]:
         """Fetch the payload of an event, or of the newest event of a route.
 
         Concurrent calls for the same payload share one fetch. A file, or the payload of another node, is
@@ -231,7 +231,7 @@ class Payloads:
                 raise
             return OpenedPayload(carrier, reader.readall(), partial(self._report_invalid, location))
 
-    def reader(self, event: Event[T] | Route[T]) -> PayloadReader:
+    def reader[T](self, event: Event[T] | Route[T]) -> PayloadReader:
         """Open the payload of an event, or of the newest event of a route, as a seekable binary file.
 
         It is fetched in chunks of 512 KiB as it is read.
@@ -327,7 +327,7 @@ class Payloads:
         plane = PayloadPlane(r, policy or PayloadPolicy(), self._root._state.store_folder)
         return self._planes.setdefault(r, plane)
 
-    def _event(self, event: Event[T] | Route[T]) -> Event[T]:
+    def _event[T](self, event: Event[T] | Route[T]) -> Event[T]:
         if not isinstance(event, Route):
             return event
         newest = self._graph.latest(event)
@@ -381,7 +381,7 @@ class Payloads:
 
         return fetch
 
-    async def aopen(self, event: Event[T] | Route[T]) -> OpenedPayload[T]:
+    async def aopen[T](self, event: Event[T] | Route[T]) -> OpenedPayload[T]:
         """Open a payload like `open`, on another thread.
 
         If the call is cancelled, the fetch continues for other readers.

@@ -7,7 +7,7 @@ a schema registry. Decoding never runs code from the data: there is no pickle, Y
 import copy
 import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
@@ -30,15 +30,9 @@ if TYPE_CHECKING:
 
     from meshfold_core.schema.compatibility import Convert, Upcaster
 
-    Proto = TypeVar("Proto", bound=Message)
 
 __all__ = ("Schema",)
 
-T = TypeVar("T")
-#: Used by class methods. With `T`, pyright would infer the type from the unparameterized class.
-Value = TypeVar("Value")
-Old = TypeVar("Old")
-Result = TypeVar("Result")
 # The class has methods named like these types, which shadow them in its body.
 Text: TypeAlias = str
 Bytes: TypeAlias = bytes
@@ -48,7 +42,7 @@ Boolean: TypeAlias = bool
 CONVERTERS_MAX: Final = 64
 
 
-class Schema(Generic[T]):
+class Schema[T]:
     """The type of a route's values and their encoding. Immutable.
 
     Create one with `Schema.of(type)`, or with `Schema.float()` and the other class methods.
@@ -147,7 +141,7 @@ class Schema(Generic[T]):
         return cast("Schema[str]", cls("str", name=name, version=version))
 
     @classmethod
-    def json(cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
+    def json[Value](cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
         """JSON of a dataclass, `msgspec.Struct`, `TypedDict` or pydantic model.
 
         Both writers and readers validate values.
@@ -175,7 +169,9 @@ class Schema(Generic[T]):
         return Schema("json", name=called, version=version, codec=codec)
 
     @classmethod
-    def protobuf(cls, of: type[Proto], *, name: Text | None = None, version: Integer = 1) -> Schema[Proto]:
+    def protobuf[Proto: Message](
+        cls, of: type[Proto], *, name: Text | None = None, version: Integer = 1
+    ) -> Schema[Proto]:
         """Messages of a generated protobuf class, encoded deterministically.
 
         :raises SchemaMismatch: if `of` is not a message class, or protobuf is not installed
@@ -282,7 +278,7 @@ class Schema(Generic[T]):
         return Schema("arrow", name=name, version=version, codec=ArrowCodec(schema))
 
     @classmethod
-    def of(cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
+    def of[Value](cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
         """Return the schema for a Python type.
 
         >>> Schema.of(float).kind, Schema.of(dict[str, float]).kind
@@ -381,7 +377,7 @@ class Schema(Generic[T]):
                 schema=self.name,
             ) from None
 
-    def accepts(
+    def accepts[Old](
         self,
         older: Schema[Old] | type[Old],
         mapper: Callable[[Old], T] | None = None,
@@ -505,7 +501,7 @@ class Schema(Generic[T]):
             return self._guard(lambda given: scalar_rows(self.kind, given), values, where)
         return None
 
-    def _guard(self, call: Callable[[Any], Result], value: Any, where: Text) -> Result:
+    def _guard[Result](self, call: Callable[[Any], Result], value: Any, where: Text) -> Result:
         try:
             return call(value)
         except MeshfoldError:

@@ -2,17 +2,14 @@
 
 import threading
 from collections import deque
-from typing import Generic, TypeVar
 
 from meshfold_core.errors import WiringError
 from meshfold_core.model.arguments import check_capacity
 
 __all__ = ("BoundedRingBuffer", "DoubleBuffer", "SequenceCounter")
 
-T = TypeVar("T")
 
-
-class BoundedRingBuffer(Generic[T]):
+class BoundedRingBuffer[T]:
     """A buffer of the newest `capacity` items. Thread-safe.
 
     :raises WiringError: for a capacity below 1
@@ -49,7 +46,7 @@ class BoundedRingBuffer(Generic[T]):
         return len(self._items)
 
 
-class DoubleBuffer(Generic[T]):
+class DoubleBuffer[T]:
     """Two lists: a writer fills one while readers see the last complete one. Thread-safe."""
 
     def __init__(self) -> None:

@@ -1,16 +1,12 @@
 """Decoding of device messages, with a count of the invalid ones."""
 
-from typing import Generic, TypeVar
-
 from meshfold_core.errors import DecodeError
 from meshfold_core.schema import Schema
 
 __all__ = ("JsonEventDecoder",)
 
-T = TypeVar("T")
 
-
-class JsonEventDecoder(Generic[T]):
+class JsonEventDecoder[T]:
     """Decodes JSON messages to values of one type: a dataclass, `msgspec.Struct` or pydantic model.
 
     :raises SchemaMismatch: if the type has no JSON form

@@ -1,7 +1,6 @@
 """Detections: events that are derived from some of the samples of a route."""
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.kernel.kernel import Kernel
@@ -11,11 +10,8 @@ from meshfold_native import EdgeCounters
 
 __all__ = ("DetectionNode",)
 
-T = TypeVar("T")
-U = TypeVar("U")
 
-
-class DetectionNode(Closing, Generic[T, U]):
+class DetectionNode[T, U](Closing):
     """Calls `detect` with each sample of `source`, and publishes its result on `sink`.
 
     None means no detection.

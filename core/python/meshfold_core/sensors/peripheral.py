@@ -5,7 +5,7 @@ import os
 import select
 import threading
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.concurrency.closing import Closing
@@ -17,15 +17,13 @@ from meshfold_core.sensors.sources import ReactiveSensorSource
 
 __all__ = ("DuplexPeripheralAdapter", "PeripheralAdapter")
 
-T = TypeVar("T")
-C = TypeVar("C")
 
 READ_BYTES = 4096
 #: Seconds that `close` waits for the reading thread.
 STOP_S = 10.0
 
 
-class PeripheralAdapter(Closing, Generic[T]):
+class PeripheralAdapter[T](Closing):
     """Reads messages from a file descriptor on its own thread, and publishes their decoded values.
 
     Closing the adapter does not close the descriptor.
@@ -102,7 +100,7 @@ class PeripheralAdapter(Closing, Generic[T]):
         os.close(self._wake_read)
 
 
-class DuplexPeripheralAdapter(PeripheralAdapter[T], Generic[T, C]):
+class DuplexPeripheralAdapter[T, C](PeripheralAdapter[T]):
     """A device that also receives commands: every event of `commands` is encoded and written to
     the descriptor.
 

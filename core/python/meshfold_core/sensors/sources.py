@@ -1,7 +1,7 @@
 """Sources of samples: one that polls a device, and one that a device driver calls."""
 
 from collections.abc import Callable
-from typing import Generic, TypeVar, Unpack
+from typing import Unpack
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.kernel.kernel import Kernel
@@ -13,10 +13,8 @@ from meshfold_core.sensors.health import SensorHealthWatchdog
 
 __all__ = ("LocalSensorSource", "ReactiveSensorSource")
 
-T = TypeVar("T")
 
-
-class LocalSensorSource(Generic[T]):
+class LocalSensorSource[T]:
     """Reads a device and publishes the sample, once for each `poll`.
 
     :param read: reads the device. If it raises, it is retried
@@ -64,7 +62,7 @@ class LocalSensorSource(Generic[T]):
             raise
 
 
-class ReactiveSensorSource(Generic[T]):
+class ReactiveSensorSource[T]:
     """Publishes samples that a device driver passes to `emit`, from any thread."""
 
     def __init__(self, graph: Kernel, route: Route[T], *, health: SensorHealthWatchdog | None = None) -> None:

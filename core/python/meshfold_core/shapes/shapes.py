@@ -6,7 +6,7 @@ both nodes.
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.durations import Duration, EventDuration, to_seconds
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 __all__ = ("FanInOrder", "Shapes")
 
-T = TypeVar("T")
 FanInOrder = Literal["timestamp", "priority", "partition", "unsafe"]
 Ack = Literal["all", "quorum"]
 
@@ -45,7 +44,7 @@ class Shapes:
         self._settings = settings
         self._joins = joins
 
-    def broadcast(self, source: Route[T], sinks: Sequence[Route[T]]) -> list[Edge]:
+    def broadcast[T](self, source: Route[T], sinks: Sequence[Route[T]]) -> list[Edge]:
         """Copy each event of `source` to every sink without loss.
 
         The order is kept for each sink, but not between sinks.
@@ -62,7 +61,7 @@ class Shapes:
             undo.pop_all()
         return edges
 
-    def tee(self, source: Route[T], side: Callable[[Any], Any], *, capacity: int = 1024) -> Edge:
+    def tee[T](self, source: Route[T], side: Callable[[Any], Any], *, capacity: int = 1024) -> Edge:
         """Call `side` with a copy of each event without slowing down the main flow.
 
         If it is too slow, it loses the oldest events.
@@ -75,7 +74,7 @@ class Shapes:
             source, side, replay_latest=False, capacity=capacity, overflow="drop_oldest"
         )
 
-    def fan_in(
+    def fan_in[T](
         self,
         sources: Sequence[Route[T]],
         sink: Route[T],
@@ -112,7 +111,7 @@ class Shapes:
             sink, name=name
         )
 
-    def gather(
+    def gather[T](
         self,
         sources: Sequence[Route[T]],
         sink: Route[T],
@@ -132,7 +131,7 @@ class Shapes:
             sources, sink, order="timestamp", wait=skew, budget=budget, late=late, name=f"gather {sink.text}"
         )
 
-    def scatter(
+    def scatter[T](
         self,
         source: Route[T],
         sinks: Sequence[Route[T]],
@@ -201,7 +200,7 @@ class Shapes:
         sides: dict[str, Route[Any]] = {} if timed_out is None else {"timeout": timed_out}
         return self._merge("quorum", config, members, sides).into(result, name=name)
 
-    def replicate(
+    def replicate[T](
         self,
         source: Route[T],
         replicas: Sequence[Route[T]],

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from meshfold_core.concurrency.closing import Closing
 from meshfold_core.errors import StoreUnavailable
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
 __all__ = ("EventLog", "LogReplay")
 
-T = TypeVar("T")
 #: Size of one file of the log. Old records are removed in whole files.
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 #: Records that a replay reads at a time.
@@ -71,7 +70,7 @@ def _check_format(folder: Path) -> None:
                 Format.EVENT_LOG.check(int(head[5:]), path)
 
 
-class EventLog(EventLogBase, Closing, Generic[T]):
+class EventLog[T](EventLogBase, Closing):
     """The events of a route, stored durably in a directory.
 
     :param path: the directory; a writer creates it if it does not exist
@@ -202,7 +201,7 @@ class EventLog(EventLogBase, Closing, Generic[T]):
         return Appender(self, graph, origin, committed)
 
 
-class Appender(Edge, Generic[T]):
+class Appender[T](Edge):
     """Appends the events of a route to a log, on its own thread. Created by `EventLog.attach`.
 
     Closing it first appends the waiting events.

@@ -2,7 +2,7 @@
 
 import struct
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from meshfold_core.errors import SchemaMismatch, StoreDamaged
 from meshfold_core.model.event import Event
@@ -14,20 +14,19 @@ if TYPE_CHECKING:
 
 __all__ = ("Snapshot", "SnapshotStore")
 
-T = TypeVar("T")
 #: Header of a stored value: schema id and schema version. The encoded value follows.
 _HEAD: Final = struct.Struct(">8sI")
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot(Generic[T]):
+class Snapshot[T]:
     """A value and the version of its write."""
 
     version: int
     value: T
 
 
-class SnapshotStore(Generic[T]):
+class SnapshotStore[T]:
     """One durable value in a keyspace, with the schema of a route.
 
     :param store: the keyspace

@@ -13,7 +13,7 @@ A node combines these routes into the records of `WriteBinding.state`.
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from meshfold_core.concurrency.async_functions import is_async, require_plain
 from meshfold_core.durations import Duration, fields_to_seconds, to_seconds
@@ -33,8 +33,6 @@ from meshfold_native import operators, own, publish_owned
 
 __all__ = ("Shadow", "ShadowState", "WriteBinding")
 
-I = TypeVar("I")
-O = TypeVar("O")
 
 #: The records of a busy device share one stored entry, which costs more than a request.
 STATE_LINGER: Final = "100ms"
@@ -42,7 +40,7 @@ _COHERENCE: Final = [(place, name) for place, name in enumerate(Taint) if name.s
 
 
 @dataclass(frozen=True)
-class WriteBinding(Generic[I, O]):
+class WriteBinding[I, O]:
     """The routes of one device parameter.
 
     Create one with `WriteBinding.logical`, and install it with `graph.writes.bind`.
@@ -165,7 +163,7 @@ class WriteBinding(Generic[I, O]):
 
 
 @dataclass(frozen=True, slots=True)
-class ShadowState(Generic[I, O]):
+class ShadowState[I, O]:
     """The state of a device parameter at one moment.
 
     `write` is the id of the newest request. `coherence` contains the taints that describe disagreements. `by`
@@ -184,7 +182,7 @@ class ShadowState(Generic[I, O]):
     error: str | None
 
 
-class Shadow(Operator, Generic[I, O]):
+class Shadow[I, O](Operator):
     """An installed write binding. Only it may publish on the reported and effective routes.
 
     Created by `graph.writes.bind`. After it is closed, others may publish on the routes.
@@ -354,7 +352,7 @@ class Shadow(Operator, Generic[I, O]):
         super().close()
 
 
-def install(graph: Kernel, binding: WriteBinding[I, O]) -> Shadow[I, O]:
+def install[I, O](graph: Kernel, binding: WriteBinding[I, O]) -> Shadow[I, O]:
     """Install a binding. A retained request that was not processed yet is processed once.
 
     :raises WiringError: if the request route is already bound

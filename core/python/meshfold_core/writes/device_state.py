@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from meshfold_core.model.event import Event
 from meshfold_core.schema import Schema
@@ -10,14 +10,12 @@ from meshfold_core.schema.codec import SCALARS
 
 __all__ = ("DeviceState", "field_value", "state_schema")
 
-I = TypeVar("I")
-O = TypeVar("O")
 
 _SCALAR_TYPES: Final = {kind: of for of, kind in SCALARS.items()}
 
 
 @dataclass(frozen=True)
-class DeviceState(Generic[I, O]):
+class DeviceState[I, O]:
     """A value of the route `WriteBinding.state`.
 
     A field is None if its value is unknown, or is a float that is not finite. Values that are neither scalars
@@ -39,7 +37,7 @@ class DeviceState(Generic[I, O]):
     key: str | None = None
 
 
-def state_schema(requested: Schema[I], reported: Schema[O]) -> Schema[DeviceState[I, O]]:
+def state_schema[I, O](requested: Schema[I], reported: Schema[O]) -> Schema[DeviceState[I, O]]:
     """Return the schema of the records. Its version grows with the version of either argument."""
     record = cast("Any", DeviceState)[_field_type(requested), _field_type(reported)]
     return Schema.json(record, name=DeviceState.__name__, version=requested.version + reported.version - 1)

@@ -8,7 +8,7 @@ write is reported on the debug plane with its reason, and published on its dead-
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from meshfold_core.errors import QueueFull, WiringError
 from meshfold_core.kernel.edge import Edge
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Scheduler", "SchedulerRun", "SchedulerSnapshot")
 
-T = TypeVar("T")
 #: Maximum number of waiting writes.
 PENDING_MAX: Final = 2048
 Outcome = Literal["sent", "acknowledged", "expired", "exhausted"]
@@ -85,7 +84,7 @@ class Scheduler:
             self._kept = kept
         return len(self._pending)
 
-    def put(self, target: Route[T], value: T, **guards: Any) -> GuardedWrite[T]:
+    def put[T](self, target: Route[T], value: T, **guards: Any) -> GuardedWrite[T]:
         """Add a write; see `Writes.publish`."""
         target.encode_value(value)
         if guards["retry"].times > 0 and guards["ack_route"] is None:

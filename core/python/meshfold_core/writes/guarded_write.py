@@ -1,7 +1,7 @@
 """A pending guarded write and its retry schedule."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.errors import WiringError
 
@@ -12,11 +12,9 @@ if TYPE_CHECKING:
 
 __all__ = ("GuardedWrite", "epoch_after")
 
-T = TypeVar("T")
-
 
 @dataclass(slots=True)
-class GuardedWrite(Generic[T]):
+class GuardedWrite[T]:
     """A waiting write.
 
     `baseline` is the newest acknowledgement when the write was created; only newer ones count.

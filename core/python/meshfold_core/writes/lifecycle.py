@@ -6,7 +6,7 @@ Requested and reported values may have different schemas.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.kernel.edge import Edge
@@ -22,13 +22,11 @@ if TYPE_CHECKING:
 
 __all__ = ("Lifecycle", "LifecycleStatus")
 
-I = TypeVar("I")
-O = TypeVar("O")
 Phase = Literal["idle", "converged", "converging", "failed"]
 
 
 @dataclass(frozen=True, slots=True)
-class LifecycleStatus(Generic[I, O]):
+class LifecycleStatus[I, O]:
     """The current state of a supervisor: its target, the newest report,
     and the attempts of the current step.
     """
@@ -41,7 +39,7 @@ class LifecycleStatus(Generic[I, O]):
     backoff_ends: int | None
 
 
-class Lifecycle(Generic[I, O]):
+class Lifecycle[I, O]:
     """Sends requests to a device until it reports the target state.
 
     It retries according to a policy, and fails once the attempts are exhausted.

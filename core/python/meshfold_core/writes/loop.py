@@ -4,7 +4,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.concurrency.closing import Closing
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 __all__ = ("ControlLoop", "Frame", "LoopRun", "ReadThenWriteNextEpochStep")
 
-T = TypeVar("T")
-U = TypeVar("U")
 Missing = Literal["hold", "skip", "expire"]
 #: Maximum number of waiting results of a next-epoch step.
 WAITING_MAX: Final = 1024
@@ -206,7 +204,7 @@ class ControlLoop(Closing):
 
 
 @dataclass(frozen=True)
-class ReadThenWriteNextEpochStep(Generic[T, U]):
+class ReadThenWriteNextEpochStep[T, U]:
     """Reads a route in one epoch and publishes the transformed values in the next.
 
     All observers of `output` see the same events in the same order.

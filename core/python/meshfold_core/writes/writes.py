@@ -1,7 +1,7 @@
 """The `graph.writes` API: write bindings of devices, guarded writes and control loops."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 from meshfold_core.concurrency.async_functions import require_plain
 from meshfold_core.durations import Duration, Instant, instant_ns, to_seconds
@@ -26,10 +26,6 @@ if TYPE_CHECKING:
 
 __all__ = ("WriteState", "Writes")
 
-T = TypeVar("T")
-I = TypeVar("I")
-O = TypeVar("O")
-
 
 class WriteState:
     """The write bindings, guarded writes and control loops of one graph."""
@@ -47,7 +43,7 @@ class Writes:
         self._graph = graph
         self._state = state
 
-    def bind(self, binding: WriteBinding[I, O]) -> Shadow[I, O]:
+    def bind[I, O](self, binding: WriteBinding[I, O]) -> Shadow[I, O]:
         """Install a write binding. A retained request that was not processed yet is processed now.
 
         :raises WiringError: if the request route is already bound, or it would create a cycle without a
@@ -59,14 +55,14 @@ class Writes:
         self._state.shadows[binding.request] = shadow
         return shadow
 
-    def state(self, binding: WriteBinding[I, O]) -> ShadowState[I, O]:
+    def state[I, O](self, binding: WriteBinding[I, O]) -> ShadowState[I, O]:
         """Return the requested, reported and effective value of a binding, and whether they agree.
 
         :raises WiringError: if the binding is not installed
         """
         return self._shadow(binding.request).state()
 
-    def reconcile(
+    def reconcile[I, O](
         self,
         binding: WriteBinding[I, O],
         *,
@@ -112,7 +108,7 @@ class Writes:
         """Return the installed write bindings in the order they were installed."""
         return [shadow for shadow in self._state.shadows.values() if shadow.open]
 
-    def _shadow(self, request: Route[I]) -> Shadow[I, Any]:
+    def _shadow[I](self, request: Route[I]) -> Shadow[I, Any]:
         shadow = self._state.shadows.get(request)
         if shadow is None or not shadow.open:
             raise WiringError(
@@ -122,7 +118,7 @@ class Writes:
             )
         return shadow
 
-    def request(
+    def request[I](
         self, target: WriteBinding[I, Any] | Shadow[I, Any] | Route[I], value: I, **guards: Any
     ) -> Event[I] | GuardedWrite[I]:
         """Request a value from a device.
@@ -147,7 +143,7 @@ class Writes:
         made: Event[I] = shadow.request(value, **guards)
         return made
 
-    def publish(
+    def publish[T](
         self,
         target: Route[T],
         value: T,
@@ -267,7 +263,7 @@ class Writes:
         """Return all control loops, sorted by name."""
         return [self._state.loops[name] for name in sorted(self._state.loops)]
 
-    def await_ack(
+    def await_ack[T](
         self,
         source: Route[T],
         binding: WriteBinding[T, Any],

@@ -192,7 +192,9 @@ class Onnx(Actor):
 
     def _check_ports(self, model: Model) -> None:
         for ours, theirs in zip(self._layouts, (model.inputs, model.outputs), strict=True):
-            if len(ours) != len(theirs) or not all(map(Layout.fits, ours.values(), theirs.values())):
+            if len(ours) != len(theirs) or not all(
+                map(Layout.fits, ours.values(), theirs.values(), strict=False)
+            ):
                 theirs_named, wanted = (
                     [layout.schema.name for layout in side.values()] for side in (theirs, ours)
                 )

@@ -3,16 +3,13 @@
 import asyncio
 import math
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
 
 from meshfold_core.concurrency.scope import Scope
 
 __all__ = ("Deadlines",)
 
-T = TypeVar("T")
 
-
-class Deadlines(Generic[T]):
+class Deadlines[T]:
     """Items that each have a deadline, by the clock of the event loop. Use it in that loop.
 
     :param expire: called with an item at its deadline, after it was removed

@@ -3,7 +3,7 @@
 import asyncio
 import concurrent.futures
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import Duration, to_seconds
@@ -12,8 +12,6 @@ from meshfold_core.guesses import explain_guesses
 from meshfold_mesh.base.unawaited_errors import ErrorWatch
 
 __all__ = ("DeferredReply", "Reply", "is_running_loop", "iterate_in")
-
-T = TypeVar("T")
 
 
 def is_running_loop(loop: asyncio.AbstractEventLoop) -> bool:
@@ -30,7 +28,7 @@ def is_running_loop(loop: asyncio.AbstractEventLoop) -> bool:
         "await the reply first, or call `.result()`",
     )
 )
-class Reply(Generic[T]):
+class Reply[T]:
     """The pending result of a call that has already started.
 
     Use `await reply`, or `reply.result(timeout)` outside the node's event loop. If nobody does, an error is
@@ -98,7 +96,7 @@ class Reply(Generic[T]):
             raise TransportTimeout(f"no result within {timeout} s", timeout_s=timeout) from None
 
 
-class DeferredReply(Reply[T]):
+class DeferredReply[T](Reply[T]):
     """A value that is returned after a wait. The wait begins only when somebody asks for the value."""
 
     def __init__(self, wait: Callable[[], Reply[None]], value: T, loop: asyncio.AbstractEventLoop) -> None:
@@ -117,7 +115,7 @@ class DeferredReply(Reply[T]):
         return self._value
 
 
-async def iterate_in(loop: asyncio.AbstractEventLoop, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+async def iterate_in[T](loop: asyncio.AbstractEventLoop, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
     """Run a generator in one event loop, and yield its items in any other. None of them may be None."""
     running = asyncio.Lock()
 

@@ -2,14 +2,13 @@
 
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 
 __all__ = ("Quality", "RefusedRecord", "quality_route", "refused_route")
 
-T = TypeVar("T")
 #: The size limit of each companion route at the broker.
 SIDE_BYTES: Final = 16 * 1024 * 1024
 
@@ -52,7 +51,7 @@ def _schema(record: type) -> Schema[Any]:
     return Schema.json(record)
 
 
-def _companion(into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:
+def _companion[T](into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:
     address = replace(into.addr, stream=f"{into.addr.stream}-{suffix}")
     return Route(address, schema, into.secrecy).with_options(
         retention=into.retention, retention_bytes=SIDE_BYTES, local=into.local

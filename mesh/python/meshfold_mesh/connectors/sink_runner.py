@@ -29,7 +29,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, Literal, NoReturn, TypeVar
+from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 
@@ -66,7 +66,6 @@ from meshfold_mesh.protocol.supersessions import Supersession
 
 __all__ = ("SinkDefinition",)
 
-T = TypeVar("T")
 _OpenSpan = Callable[[], contextlib.AbstractContextManager[object]]
 
 #: Seconds between two calls that keep the transaction of a replacement open while it has nothing to write.
@@ -221,14 +220,14 @@ class _SinkConnection:
         task.worked_ms = SystemClock.wall_ns() // 1_000_000
         self._pauses = BACKOFF.delays()
 
-    async def call(self, call: Awaitable[T]) -> T:
+    async def call[T](self, call: Awaitable[T]) -> T:
         """Await another method of the sink.
 
         :raises OSError: if it fails
         """
         return await self._attempt(call, self._task.timeout_s)
 
-    async def _attempt(
+    async def _attempt[T](
         self,
         call: Awaitable[T],
         timeout_s: float,
@@ -488,7 +487,7 @@ class SinkRunner(HandlerRunner):
         self._task.rewind_pauses = BACKOFF.delays()
         self._state.changed.set()
 
-    async def _call(self, call: Awaitable[T]) -> T:
+    async def _call[T](self, call: Awaitable[T]) -> T:
         try:
             return await self._connection.call(call)
         except OSError:

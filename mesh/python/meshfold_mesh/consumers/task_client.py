@@ -54,7 +54,7 @@ class TaskClient:
         self._find = find
         self._host: Leadership | None = None
 
-    async def ask(
+    async def ask[RequestT, ResponseT](
         self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
     ) -> ResponseT:
         """Retry a request until a host responds.
@@ -94,7 +94,9 @@ class TaskClient:
         request = ChangeDeadLetters(*self._name, secrets.token_hex(8), action, ids)
         return await self.ask(CONSUMER_LETTERS, request, timeout_s)
 
-    async def _request_once(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def _request_once[RequestT, ResponseT](
+        self, call: Call[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         host = self._host = self._host or await self._electorate.current(self._election)
         if host is None:
             raise self._no_host()

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from meshfold_core.concurrency.contexts import run_in_context
 from meshfold_core.concurrency.scope import Scope, error_text
@@ -37,8 +37,6 @@ from meshfold_native import note_failure, with_payload
 
 __all__ = ("RETRY_FOREVER", "WAITING_MAX", "EventQueue", "EventSource", "HandlerCalls")
 
-T = TypeVar("T")
-T_contra = TypeVar("T_contra", contravariant=True)
 
 #: The default on a durable route. With this backoff, the attempts last for centuries.
 RETRY_FOREVER: Final = Retry(999_999_999, backoff_max=30.0)
@@ -51,7 +49,7 @@ TURN_S: Final = 0.005
 STALLED_S: Final = 60.0
 
 
-class EventSource(Protocol[T]):
+class EventSource[T](Protocol):
     """Where the events of a handler come from."""
 
     def handled(self, events: Sequence[WaitingEvent[T]]) -> None:
@@ -74,7 +72,7 @@ class EventSource(Protocol[T]):
         ...
 
 
-class EventQueue(Protocol[T_contra]):
+class EventQueue[T_contra](Protocol):
     """What takes the events of a consumer; see `HandlerCalls` for the members."""
 
     waiting: int
@@ -91,7 +89,7 @@ class EventQueue(Protocol[T_contra]):
     def stop(self) -> None: ...
 
 
-class HandlerCalls(Generic[T]):
+class HandlerCalls[T]:
     """The calls of one handler. They are cancelled when the scope closes.
 
     :param what: the handler's name in messages

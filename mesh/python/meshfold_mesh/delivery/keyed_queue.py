@@ -14,18 +14,16 @@ import heapq
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 
 __all__ = ("KeyedQueue", "WaitingEvent")
 
-T = TypeVar("T")
-
 
 @dataclass(eq=False, slots=True)
-class WaitingEvent(Generic[T]):
+class WaitingEvent[T]:
     """A queued event, with the data that its source needs to mark it as processed."""
 
     event: Event[Any]
@@ -44,7 +42,7 @@ class WaitingEvent(Generic[T]):
     is_unfetched: bool = False
 
 
-class KeyedQueue(Generic[T]):
+class KeyedQueue[T]:
     """The lanes of one handler.
 
     :param keyless_in_order: whether the events without a key share a lane

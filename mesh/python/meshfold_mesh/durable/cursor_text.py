@@ -7,14 +7,13 @@ gets. The fingerprint detects a cursor of another route, method or selection.
 import base64
 import hashlib
 import zlib
-from typing import Final, TypeVar
+from typing import Final
 
 from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.record_codec import VersionedCodec
 
 __all__ = ("CURSOR_BYTES_MAX", "cursor_record", "cursor_text", "invalid_cursor")
 
-T = TypeVar("T")
 
 #: The size limit of a record before compression.
 CURSOR_BYTES_MAX: Final = 1024 * 1024
@@ -29,7 +28,7 @@ def cursor_text(record: bytes, query: tuple[object, ...]) -> str:
     return base64.urlsafe_b64encode(_fingerprint(query) + compressed).decode().rstrip("=")
 
 
-def cursor_record(text: str, codec: VersionedCodec[T], query: tuple[object, ...]) -> T:
+def cursor_record[T](text: str, codec: VersionedCodec[T], query: tuple[object, ...]) -> T:
     """Return the record of a cursor.
 
     :raises WiringError: if it is malformed, or belongs to another query

@@ -33,7 +33,9 @@ class LocalClient:
         """Return the node that is queried about the route with a tag."""
         return self._holders.get(tag, self._me.identity)
 
-    async def ask(self, tag: bytes, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def ask[RequestT, ResponseT](
+        self, tag: bytes, call: Call[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Query the holder of a route. It raises the errors of `LocalStore` and of `Requester.ask`."""
         if self.is_in_process:
             return await self._responder.answer_self(call, request)

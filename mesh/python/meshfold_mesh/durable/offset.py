@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from itertools import pairwise
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -64,8 +64,6 @@ ROUTE_SOURCES_MAX: Final = 512
 GAPS_MAX: Final = 256
 #: Entries whose unfinished events an offset counts one by one. Further ones are added to the last.
 UNFINISHED_ENTRIES_MAX: Final = 64
-
-_Key = TypeVar("_Key", ProducerKey, SourceKey)
 
 
 class SequenceRanges(msgspec.Struct, array_like=True):
@@ -187,7 +185,7 @@ def _sum_of(counts: Sequence[PassedCount]) -> PassedCount | None:
     return PassedCount(min(generations, default=""), newest_seq, sum(count.events for count in counts))
 
 
-def _largest_route(table: dict[_Key, Any]) -> Collection[_Key]:
+def _largest_route[Key: (ProducerKey, SourceKey)](table: dict[Key, Any]) -> Collection[Key]:
     """Return the keys of the route with the most entries."""
     return max(keys_by_prefix(table, ROUTE_PREFIX).values(), key=len)
 

@@ -6,12 +6,10 @@ offset has it, and then visit all entries.
 """
 
 from collections.abc import Collection, Mapping
-from typing import Any, Final, NamedTuple, Self, TypeVar, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 __all__ = ("OffsetTable", "TableVersion", "changed_keys", "keys_by_prefix", "version_of")
 
-K = TypeVar("K", bound=bytes | str)
-V = TypeVar("V")
 
 #: The journal is discarded when it is this much longer than four times the table.
 JOURNAL_EXTRA: Final = 1024
@@ -26,7 +24,7 @@ class TableVersion(NamedTuple):
     diverged: tuple[Any, ...] = ()
 
 
-class OffsetTable(dict[K, V]):
+class OffsetTable[K: bytes | str, V](dict[K, V]):
     """A dict with a journal of its changed keys. A value that is modified in place must be assigned again."""
 
     __slots__ = ("_copied_from", "_indexes", "_journal")
@@ -129,12 +127,12 @@ class OffsetTable(dict[K, V]):
         return self._indexes[length]
 
 
-def keys_by_prefix(table: dict[K, V], length: int) -> Mapping[bytes, Collection[K]]:
+def keys_by_prefix[K: bytes | str, V](table: dict[K, V], length: int) -> Mapping[bytes, Collection[K]]:
     """Return the keys of a table in their order, grouped by their first `length` bytes."""
     return (table if isinstance(table, OffsetTable) else OffsetTable(table)).index(length)
 
 
-def version_of(table: dict[K, V]) -> TableVersion | None:
+def version_of[K: bytes | str, V](table: dict[K, V]) -> TableVersion | None:
     """Return the current version of a table, or None for a plain dict."""
     return table.version() if isinstance(table, OffsetTable) else None
 

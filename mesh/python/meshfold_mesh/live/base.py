@@ -3,7 +3,7 @@
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, Literal, Self, TypeVar, get_args
+from typing import Any, Literal, Self, get_args
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.durations import Duration, to_seconds
@@ -15,7 +15,6 @@ from meshfold_mesh.base.supervised import Supervised
 
 __all__ = ("Bridge", "Level", "Publisher", "Subscriber")
 
-T = TypeVar("T")
 Level = Literal["local", "broker", "processed", "replicated"]
 LEVELS = get_args(Level)
 
@@ -57,7 +56,7 @@ class Bridge(Supervised, ABC):
         timeout = to_seconds(timeout, "timeout")
         return self._reply(self._wait_ready(timeout))
 
-    def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
+    def _reply[T](self, work: Coroutine[Any, Any, T]) -> Reply[T]:
         check_process(self._pid, work)
         return Reply(work, self._loop)
 

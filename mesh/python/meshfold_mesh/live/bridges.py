@@ -1,7 +1,7 @@
 """The registry of a node's bridges, and of the routes that the node shares and uses."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import WiringError
@@ -41,10 +41,7 @@ class RouteReader(Protocol):
     def latest(self) -> Event[Any] | None: ...
 
 
-B = TypeVar("B")
-
-
-class _Table(dict[str, B]):
+class _Table[B](dict[str, B]):
     """Bridges by address.
 
     Any thread can add a bridge while the event loop iterates, so iteration uses a copy.

@@ -1,7 +1,7 @@
 """`BridgeFactory`: creates the bridges of `node.bridge.share` and `node.bridge.read`."""
 
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from meshfold_consensus import Fence
 from meshfold_core.concurrency.scope import Scope
@@ -30,7 +30,6 @@ from meshfold_mesh.rpc.write_server import WriteServer
 
 __all__ = ("BridgeFactory",)
 
-Reader = TypeVar("Reader", bound=IncomingBridge)
 
 #: The flow policy of a bridge if the caller, the route and the graph specify none. With it, publishers never
 #: wait for other nodes.
@@ -216,7 +215,7 @@ class BridgeFactory:
         )
         return bridge
 
-    def _read_single(
+    def _read_single[Reader: IncomingBridge](
         self, kind: type[Reader], form: Literal["d", "m"], scope: Scope, route: Route[Any]
     ) -> Reader:
         # Request the key now, so that it is available for the first frame even if no voter is running by

@@ -45,7 +45,7 @@ _log = get_logger("meshfold.mesh")
 _Offsets = dict[str, int]
 
 
-async def ask_with_retry(
+async def ask_with_retry[RequestT, ResponseT](
     requester: Requester, node: Identity, call: Call[RequestT, ResponseT], request: RequestT
 ) -> ResponseT:
     """Retry a request until the node responds. The caller must apply a timeout."""

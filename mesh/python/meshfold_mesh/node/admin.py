@@ -49,7 +49,7 @@ class NodeAdmin:
         return self._lifecycle.running()
 
     @overload
-    def query(
+    def query[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         request: RequestT,
@@ -100,14 +100,14 @@ class NodeAdmin:
             call, request = named_query(call, fields)
         return self._lifecycle.reply(self._query(call, request, node, timeout))
 
-    async def _query(
+    async def _query[RequestT, ResponseT](
         self, call: Call[RequestT, ResponseT], request: RequestT, node: str | None, timeout_s: float | None
     ) -> ResponseT:
         if node is None and call.answered_by != "node":
             return await self._session.voter_client.ask(call, request, timeout_s)
         return await self._session.inspector.ask(node, call, request, timeout_s)
 
-    def query_all(
+    def query_all[RequestT, ResponseT](
         self, call: Call[RequestT, ResponseT], request: RequestT, /, *, timeout: Duration | None = None
     ) -> Reply[Responses[ResponseT]]:
         """Send a control request to all live members and all voters, and collect their responses.
@@ -195,7 +195,7 @@ class NodeAdmin:
         """
         return await recorded_member(self._session.trust.directory, self._session.voter_client, name)
 
-    async def change_policy(
+    async def change_policy[RequestT, ResponseT](
         self,
         call: Call[RequestT, SignedChange[ResponseT]],
         request: RequestT,

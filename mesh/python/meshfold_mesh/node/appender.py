@@ -11,7 +11,7 @@ import asyncio
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import EncodeError, Fenced, QueueFull, TooLarge, TransportTimeout, WiringError
@@ -37,7 +37,6 @@ from meshfold_native import Batch, format_level_of, restore, set_batch_origins, 
 
 __all__ = ("Appender", "AppendingToken", "check_append")
 
-T = TypeVar("T")
 
 EVENTS_MAX: Final = 4096
 SEQUENCE_MAX: Final = 2**53
@@ -137,7 +136,7 @@ class Appender:
         self._sequences: dict[tuple[ProducerId, str], int] = {}
         self._producers: dict[tuple[ProducerId, str], _Producer] = {}
 
-    async def append(
+    async def append[T](
         self,
         route: Route[T],
         records: Sequence[tuple[T, Envelope]],
@@ -239,7 +238,7 @@ class Appender:
             output = self._outputs[route.address] = _Output(scope, writer, used, reporter)
             return output
 
-    def _add_unnamed(
+    def _add_unnamed[T](
         self,
         writer: RouteWriter,
         route: Route[T],
@@ -254,7 +253,7 @@ class Appender:
         self._stage(writer, route, records, producer_id, batch)
         return events
 
-    async def _add_named(
+    async def _add_named[T](
         self, route: Route[T], records: Sequence[tuple[T, Envelope]], producer_id: ProducerId, sequence: int
     ) -> tuple[RouteWriter, list[Event[T]]]:
         key = producer_id, route.address
@@ -310,7 +309,7 @@ class Appender:
         else:
             self._graph.problems.clear(subject)
 
-    def _stage(
+    def _stage[T](
         self,
         writer: RouteWriter,
         route: Route[T],
@@ -333,7 +332,7 @@ class Appender:
         )
         self._durable.committer.wake()
 
-    def _encode(
+    def _encode[T](
         self, route: Route[T], records: Sequence[tuple[T, Envelope]], producer_id: ProducerId, sequence: int
     ) -> tuple[list[Event[T]], Batch]:
         """Number and validate the events in a temporary graph, so that an error leaves nothing behind."""

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.durations import TimeBound, age_ns, bound_ns
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Exported", "export_history", "read_history", "read_latest", "route_of", "selection_of")
 
-T = TypeVar("T")
 
 #: The maximum size of a history without pages. Each event needs a few hundred bytes in addition to its value.
 EVENTS_MAX: Final = 2_000_000
@@ -50,7 +49,7 @@ async def route_of(node: Asking, r: Route[Any] | str) -> Route[Any]:
     return await stored_route(node, Address.parse(r)) if isinstance(r, str) else r
 
 
-async def read_latest(
+async def read_latest[T](
     lifecycle: NodeLifecycle, route: Route[T], selection: Selection, timeout_s: float
 ) -> dict[FullKey, Event[T]]:
     """See `Node.latest`."""
@@ -67,7 +66,7 @@ async def read_latest(
     ).run()
 
 
-async def read_history(
+async def read_history[T](
     lifecycle: NodeLifecycle,
     route: Route[T],
     selection: Selection,

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from meshfold_core.concurrency.scope import error_text
 from meshfold_core.errors import MeshfoldError, WiringError
@@ -42,8 +42,6 @@ if TYPE_CHECKING:
     RunCompanion = Callable[..., AbstractAsyncContextManager[CompanionNode]]
 
 __all__ = ("NodeLifecycle",)
-
-T = TypeVar("T")
 
 
 class NodeLifecycle:
@@ -154,7 +152,7 @@ class NodeLifecycle:
             )
         return session
 
-    def reply(self, work: Coroutine[Any, Any, T] | asyncio.Future[T]) -> Reply[T]:
+    def reply[T](self, work: Coroutine[Any, Any, T] | asyncio.Future[T]) -> Reply[T]:
         """Start a coroutine in the node's event loop, or wrap a future of it. This method is thread-safe."""
         if isinstance(work, asyncio.Future):
             return Reply(work, work.get_loop())
@@ -169,7 +167,7 @@ class NodeLifecycle:
         """Return an election, which looks up the session whenever it is used. See `Node.election`."""
         return Election(name, lambda: self.running().consumer_runtime.electorate, SystemClock(), self.reply)
 
-    def declare(self, what: str, start: Callable[[Session], T], *, consumer: str | None = None) -> T:
+    def declare[T](self, what: str, start: Callable[[Session], T], *, consumer: str | None = None) -> T:
         """Call `start` and return its result. Before the node is entered, defer the call and return a proxy.
 
         :param what: the name of the result in error messages

@@ -19,7 +19,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
 
 from meshfold_consensus import LEASE_S, Token
 from meshfold_core.concurrency.blocking import reject_in_loop
@@ -102,12 +102,6 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.session import Session
 
 __all__ = ("Node",)
-
-T = TypeVar("T")
-#: The values of a route that can also be given by its address.
-Stored = TypeVar("Stored", default=Any)
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 
 @explain_guesses(
@@ -333,7 +327,7 @@ class Node:
 
     # Publishing
 
-    def publish(
+    def publish[T](
         self,
         r: Route[T],
         value: T,
@@ -379,7 +373,7 @@ class Node:
             **dict.fromkeys(("time", "timestamp", "timestamps"), "use `times`, with one for each value"),
         }
     )
-    def publish_many(
+    def publish_many[T](
         self,
         r: Route[T],
         values: Iterable[T] | Any,
@@ -418,12 +412,12 @@ class Node:
     # Consuming
 
     @overload
-    def on(
+    def on[T](
         self, r: Route[T], *, batch: None = None, **options: Unpack[OnOptions]
     ) -> OnDecorator[T, Event[T]]: ...
 
     @overload
-    def on(
+    def on[T](
         self, r: Route[T], *, batch: int, **options: Unpack[OnOptions]
     ) -> OnDecorator[list[T], list[Event[T]]]: ...
 
@@ -545,12 +539,12 @@ class Node:
         return cast("OnDecorator[Any, Any]", decorate)
 
     @overload
-    def stream(
+    def stream[T](
         self, r: Route[T], *, since: Position = "now", capacity: int = 1024, provisional: bool = False
     ) -> EventStream[T]: ...
 
     @overload
-    def stream(
+    def stream[T](
         self,
         r: Route[T],
         *,
@@ -560,7 +554,7 @@ class Node:
         provisional: bool = False,
     ) -> AsyncGenerator[StreamBatch[T]]: ...
 
-    def stream(
+    def stream[T](
         self,
         r: Route[T],
         *,
@@ -613,7 +607,7 @@ class Node:
             return self._routes.stream(route, start, capacity, provisional=provisional)
         return self._consumers.stream(route, start, capacity, provisional=provisional)
 
-    def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
+    def pipe[T](self, r: Route[T]) -> Pipeline[T, Consumer]:
         """Start building a pipeline whose inputs and outputs are routes of the mesh. See `Graph.pipe`.
 
         The terminal operation of the pipeline subscribes to all of its inputs, and `into` shares its output.
@@ -773,7 +767,7 @@ class Node:
         start = partial(self._consumers.pipeline, options)
         return MeshJoinPlan(options, left, right, within, start)
 
-    def queue(
+    def queue[T](
         self,
         name: str,
         jobs: Route[T],
@@ -843,7 +837,7 @@ class Node:
 
     # Calls and write requests
 
-    def serve(
+    def serve[Request, Response](
         self, call: CallRoute[Request, Response], *, concurrency: int = 64
     ) -> ServeDecorator[Request, Response]:
         """Register a function as the server of a remote call: `@node.serve(quote)`.
@@ -874,7 +868,7 @@ class Node:
 
         return cast("ServeDecorator[Request, Response]", decorate)
 
-    def call(
+    def call[Request, Response](
         self,
         call: CallRoute[Request, Response],
         request: Request,
@@ -914,7 +908,7 @@ class Node:
             client.call(call, value, min(timeout_s, time_left_s()), traceparent or active_traceparent())
         )
 
-    def request(
+    def request[T](
         self,
         r: Route[T],
         value: T,
@@ -1125,7 +1119,7 @@ class Node:
             **dict.fromkeys(("end", "stop", "before"), "use `until`"),
         }
     )
-    def history(
+    def history[Stored = Any](
         self,
         r: Route[Stored] | str,
         *,
@@ -1181,7 +1175,7 @@ class Node:
 
         return self._reply(read())
 
-    def latest(
+    def latest[Stored = Any](
         self,
         r: Route[Stored] | str,
         *,
@@ -1302,7 +1296,7 @@ class Node:
     def _running(self) -> Session:
         return self._lifecycle.running()
 
-    def _reply(self, work: Coroutine[Any, Any, T] | asyncio.Future[T]) -> Reply[T]:
+    def _reply[T](self, work: Coroutine[Any, Any, T] | asyncio.Future[T]) -> Reply[T]:
         return self._lifecycle.reply(work)
 
     @staticmethod

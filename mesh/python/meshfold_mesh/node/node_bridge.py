@@ -1,7 +1,7 @@
 """`NodeBridge`, the object behind `node.bridge`."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshfold_consensus import Fence, Token
 from meshfold_core.durations import Duration, to_seconds
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.tokens.principal import TokenPrincipal
 
 __all__ = ("NodeBridge",)
-
-T = TypeVar("T")
 
 
 class NodeBridge:
@@ -152,7 +150,7 @@ class NodeBridge:
         timeout = to_seconds(timeout, "timeout")
         return self._lifecycle.reply(self._lifecycle.running().store.routes.store_payload(event, timeout))
 
-    def append(
+    def append[T](
         self,
         r: Route[T],
         records: Iterable[tuple[T, Envelope]],

@@ -7,7 +7,7 @@ handlers and unpartitioned pipelines must run only once, so they are passed to `
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from meshfold_mesh.delivery.handler_spec import HandlerSpec
 
 __all__ = ("NodeConsumers",)
-
-T = TypeVar("T")
 
 
 class NodeConsumers:
@@ -74,7 +72,7 @@ class NodeConsumers:
             ),
         )
 
-    def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
+    def pipe[T](self, r: Route[T]) -> Pipeline[T, Consumer]:
         """See `Node.pipe`."""
         graph = self._lifecycle.graph
         is_replica = self._lifecycle.replica is not None
@@ -125,7 +123,7 @@ class NodeConsumers:
             consumer=name,
         )
 
-    def stream(
+    def stream[T](
         self, r: Route[T], start: ParsedPosition, capacity: int, *, provisional: bool
     ) -> EventStream[T]:
         """See `Node.stream`, for a position other than `now`. Like a pipeline, it has a reader of its own."""
@@ -168,7 +166,7 @@ class NodeConsumers:
             )
             return self._pipes
 
-    def _declare(self, what: str, start: Callable[[PipelineRunner], T]) -> T:
+    def _declare[T](self, what: str, start: Callable[[PipelineRunner], T]) -> T:
         return self._lifecycle.declare(what, lambda session: start(self.pipes(session)))
 
     def _declare_once(

@@ -8,7 +8,7 @@ import contextlib
 import threading
 from collections.abc import AsyncGenerator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_consensus import Fence, Token
 from meshfold_core.concurrency.blocking import reject_in_loop
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
 
 __all__ = ("NodeRoutes",)
 
-T = TypeVar("T")
 
 #: How long, in seconds, the first `publish` on a live route waits for its consumers to discover this node.
 ANNOUNCE_S: Final = 2.0
@@ -100,7 +99,7 @@ class NodeRoutes:
         with self._lock:
             return self._lifecycle.running().shared(r) or self.share(r, declares_writer=declares_writer)
 
-    def publish(
+    def publish[T](
         self, r: Route[T], value: T, until: Level | None, timeout: Duration, envelope: Envelope
     ) -> Reply[Event[T]]:
         """See `Node.publish`."""
@@ -200,7 +199,7 @@ class NodeRoutes:
             stored.require_leadership()
         return bridge, stored.attribution.publisher(), True
 
-    def append(
+    def append[T](
         self,
         r: Route[T],
         records: list[tuple[T, Envelope]],
@@ -227,7 +226,7 @@ class NodeRoutes:
 
         return self._lifecycle.reply(append())
 
-    def stream_batches(
+    def stream_batches[T](
         self, r: Route[T], since: Position, cursor: str | None, *, provisional: bool
     ) -> AsyncGenerator[StreamBatch[T]]:
         """See `Node.stream`, with `batches=True`."""
@@ -266,7 +265,9 @@ class NodeRoutes:
             if not is_private(r) and ((r.latest and r.has_history) or not session.bridges.is_read(r.address)):
                 self.read(r)
 
-    def stream(self, r: Route[T], now: ParsedPosition, capacity: int, *, provisional: bool) -> EventStream[T]:
+    def stream[T](
+        self, r: Route[T], now: ParsedPosition, capacity: int, *, provisional: bool
+    ) -> EventStream[T]:
         """See `Node.stream`, for the position `now`. All such streams of a route share one reader."""
         is_tail = r.has_history and not r.latest
         graph = self._tail_graph(r) if is_tail else self._lifecycle.graph

@@ -5,7 +5,7 @@ import math
 import signal
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import WiringError
@@ -22,10 +22,7 @@ class _Node(AbstractAsyncContextManager[Any], Protocol):
     def _shutdown(self) -> Shutdown: ...
 
 
-N = TypeVar("N", bound=_Node)
-
-
-async def run_node(
+async def run_node[N: _Node](
     node: N,
     app: Callable[[N, asyncio.Event], Awaitable[None]] | None,
     *,

@@ -13,7 +13,7 @@ import contextlib
 import math
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.concurrency.tasks import all_of
@@ -100,7 +100,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Session",)
 
-B = TypeVar("B", bound=Bridge)
 
 #: Seconds that the program of a failed node has to exit its block. After that, the node closes itself.
 LEAVE_S: Final = 5.0
@@ -562,7 +561,7 @@ class Session:
         if (bridge := self.store.routes.tail(route, graph, now)) is not None:
             self._checked(bridge)
 
-    def _checked(self, bridge: B) -> B:
+    def _checked[B: Bridge](self, bridge: B) -> B:
         self.presence.inputs.add(bridge.route, lambda: bridge.state == "closed")
         return bridge
 

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import structs
 
@@ -39,9 +39,6 @@ SEEK_S_MAX: Final = 5.0
 #: Seconds between two queries otherwise: with live routes, and without.
 REFRESH_S: Final = 30.0
 IDLE_REFRESH_S: Final = 300.0
-
-#: What a voter knows from the heartbeats that it receives.
-_View = TypeVar("_View", bound=ContactPage | MemberChanges | FoundMember)
 
 
 class Discovery:
@@ -183,9 +180,9 @@ class Discovery:
     async def _ask_for_contacts(self, query: FindContacts) -> ContactPage:
         return await self._ask_any(CONTACTS, query)
 
-    async def _ask_any(
-        self, call: Call[RequestT, _View], request: RequestT, timeout_s: float | None = None
-    ) -> _View:
+    async def _ask_any[RequestT, View: ContactPage | MemberChanges | FoundMember](
+        self, call: Call[RequestT, View], request: RequestT, timeout_s: float | None = None
+    ) -> View:
         """Return the response of the first voter whose clock is correct, or else of any voter.
 
         Any voter can respond, because each receives all heartbeats.

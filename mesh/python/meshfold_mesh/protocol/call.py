@@ -8,7 +8,7 @@ have restricted the change.
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
-from typing import Annotated, Final, Generic, Literal, TypeVar, get_origin
+from typing import Annotated, Final, Literal, get_origin
 
 import msgspec
 
@@ -23,14 +23,9 @@ __all__ = (
     "Count",
     "Empty",
     "Record",
-    "RequestT",
-    "ResponseT",
     "Responses",
 )
 
-T = TypeVar("T")
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 #: A count, an index or a version.
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
@@ -58,7 +53,7 @@ NOTHING: Final = Empty()
 
 
 @dataclass(frozen=True, eq=False)
-class Call(Generic[RequestT, ResponseT]):
+class Call[RequestT, ResponseT]:
     """A command, with its request and response types.
 
     :raises TypeError: if the types do not handle unknown fields as `changes_mesh` requires, or if `access`
@@ -118,7 +113,7 @@ class Call(Generic[RequestT, ResponseT]):
         """The codec of its responses."""
         return self._codec("response", self.answer, self.response_since, self.earlier_responses)
 
-    def _codec(
+    def _codec[T](
         self, part: str, shape: type[T], since: int, earlier: Sequence[EarlierShape]
     ) -> VersionedCodec[T]:
         name = f"call.{self.name}.{part}"
@@ -150,7 +145,7 @@ class Call(Generic[RequestT, ResponseT]):
 
 
 @dataclass(frozen=True, slots=True)
-class Responses(Generic[ResponseT]):
+class Responses[ResponseT]:
     """The responses of all nodes to one call."""
 
     #: by node name, in alphabetical order

@@ -3,7 +3,7 @@
 Operators and the node that runs the links send most of them to the voters. That node serves the rest.
 """
 
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -61,8 +61,6 @@ __all__ = (
     "WithdrawnTokens",
 )
 
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 
 #: The maximum remote sites of one mesh.
 SITES_MAX: Final = 512
@@ -283,7 +281,7 @@ class SiteChunk(Record, frozen=True):
     timeout_s: _Seconds
 
 
-def _call(
+def _call[RequestT, ResponseT](
     name: str,
     request: type[RequestT],
     answer: type[ResponseT],

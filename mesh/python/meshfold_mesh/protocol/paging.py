@@ -4,7 +4,7 @@ No message grows with the number of routes, because every list of routes is sent
 """
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Annotated, Final, Protocol, TypeVar
+from typing import Annotated, Final, Protocol
 
 import msgspec
 
@@ -24,7 +24,6 @@ __all__ = (
     "pages",
 )
 
-T = TypeVar("T")
 
 #: The maximum routes that a node may share. The same limit applies to the live routes that it reads.
 ROUTES_MAX: Final = 16_384
@@ -40,7 +39,7 @@ ROWS_S_MAX: Final = 120.0
 
 #: An address, or a use as `FORM ADDRESS`.
 RouteName = Annotated[str, msgspec.Meta(max_length=300)]
-Page = Annotated[list[T], msgspec.Meta(max_length=PAGE_ROUTES_MAX)]
+type Page[T] = Annotated[list[T], msgspec.Meta(max_length=PAGE_ROUTES_MAX)]
 
 
 #: The members or grants in one response.
@@ -59,10 +58,7 @@ class _HasNext(Protocol):
     def next(self) -> str: ...
 
 
-PageT = TypeVar("PageT", bound=_HasNext)
-
-
-async def fetch_pages(ask: Callable[[str], Awaitable[PageT]], pages_max: int) -> list[PageT]:
+async def fetch_pages[PageT: _HasNext](ask: Callable[[str], Awaitable[PageT]], pages_max: int) -> list[PageT]:
     """Request each page with the `next` of the previous one. The limit ends a listing that has no end."""
     fetched = [await ask("")]
     while fetched[-1].next and len(fetched) < pages_max:
@@ -70,7 +66,7 @@ async def fetch_pages(ask: Callable[[str], Awaitable[PageT]], pages_max: int) ->
     return fetched
 
 
-def pages(entries: list[T]) -> Iterator[list[T]]:
+def pages[T](entries: list[T]) -> Iterator[list[T]]:
     """Split a list into pages. An empty list has no pages."""
     for start in range(0, len(entries), PAGE_ROUTES_MAX):
         yield entries[start : start + PAGE_ROUTES_MAX]

@@ -3,7 +3,7 @@
 `SignedChange` is the response to every change of the policy.
 """
 
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -24,8 +24,6 @@ __all__ = (
 )
 
 
-ChangeT = TypeVar("ChangeT")
-
 #: The maximum keys in one request. They fit in one message, and writing them does not delay an election.
 KEYS_PAGE_MAX: Final = 32
 #: The timeout of a call after which each member gets a key packet. One takes about a millisecond.
@@ -34,7 +32,7 @@ KEY_CHANGE_S: Final = 60.0
 NEW_KEYS_MAX: Final = 8192
 
 
-class SignedChange(Record, Generic[ChangeT], frozen=True):
+class SignedChange[ChangeT](Record, frozen=True):
     """The change that a voter reports, and the policy record with which the requester verifies it."""
 
     change: ChangeT

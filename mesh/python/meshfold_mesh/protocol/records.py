@@ -4,7 +4,7 @@ They are sent as MessagePack inside encrypted frames, at the mesh's format level
 """
 
 import sys
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
@@ -32,7 +32,6 @@ __all__ = (
     "encode",
 )
 
-T = TypeVar("T", bound=msgspec.Struct)
 
 #: The time of an event is a signed 64-bit number.
 TIME_NS_MIN: Final = -(2**63)
@@ -235,7 +234,7 @@ def encode(record: msgspec.Struct, level: int) -> bytes:
     return _CODECS[type(record)].encode(record, level)
 
 
-def decode(data: bytes, kind: type[T]) -> T:
+def decode[T: msgspec.Struct](data: bytes, kind: type[T]) -> T:
     """Decode a message of one kind.
 
     :raises FrameRejected: with reason `decode` if it is malformed, `size` if it is too large, `version` if

@@ -11,7 +11,7 @@ from meshfold_mesh.protocol.call import Responses, ResponseT
 __all__ = ("not_found", "require_response")
 
 
-def require_response(responses: Responses[ResponseT]) -> Responses[ResponseT]:
+def require_response[ResponseT](responses: Responses[ResponseT]) -> Responses[ResponseT]:
     """Return the responses, if there is at least one.
 
     :raises TransportTimeout: if no node responded

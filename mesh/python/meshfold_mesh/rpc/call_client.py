@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.concurrency.scope import Scope
@@ -46,7 +46,6 @@ from meshfold_security import Identity
 
 __all__ = ("CallClient",)
 
-Answer = TypeVar("Answer")
 
 #: The initial and maximum backoff in seconds while looking for a server. It doubles each time.
 LOOK_S_MIN: Final = 0.005
@@ -148,7 +147,7 @@ class CallClient:
         self._deadlines = Deadlines(scope, self._expire)
         scope.defer(self._fail_all)
 
-    def call(
+    def call[Answer](
         self, route: CallRoute[Any, Answer], value: TypedValue, timeout_s: float, parent: str | None
     ) -> Coroutine[Any, Any, Answer] | asyncio.Future[Answer]:
         """Return the argument of the `Reply` of `Node.call`. This method is thread-safe.
@@ -165,7 +164,7 @@ class CallClient:
 
         return call_in_span()
 
-    def _begin(
+    def _begin[Answer](
         self, route: CallRoute[Any, Answer], value: TypedValue, timeout_s: float, traceparent: str
     ) -> asyncio.Future[Answer]:
         done: asyncio.Future[Answer] = self._loop.create_future()

@@ -2,7 +2,7 @@
 
 from functools import cached_property
 from types import UnionType
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, overload
 
 from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address, check_site
@@ -11,11 +11,8 @@ from meshfold_core.schema import Schema
 
 __all__ = ("CallRoute", "call")
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
-
-class CallRoute(Generic[Request, Response]):
+class CallRoute[Request, Response]:
     """The address of a call, with the schemas of its request and response.
 
     Create it with `call`. It is immutable.
@@ -49,17 +46,19 @@ class CallRoute(Generic[Request, Response]):
 
 
 @overload
-def call(
+def call[Request, Response](
     path: str, request: Schema[Request] | type[Request], response: Schema[Response] | type[Response]
 ) -> CallRoute[Request, Response]: ...
 
 
 @overload
-def call(path: str, request: Schema[Request] | type[Request], response: None) -> CallRoute[Request, None]: ...
+def call[Request](
+    path: str, request: Schema[Request] | type[Request], response: None
+) -> CallRoute[Request, None]: ...
 
 
 @overload
-def call(
+def call[Request](
     path: str, request: Schema[Request] | type[Request], response: UnionType
 ) -> CallRoute[Request, Any]: ...
 

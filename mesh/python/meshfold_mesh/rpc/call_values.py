@@ -4,7 +4,7 @@ import math
 import time
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from meshfold_core.model.arguments import check_size
 from meshfold_core.model.route import Route
@@ -15,7 +15,6 @@ from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 
 __all__ = ("CALL_DEADLINE", "UNDECODED", "CallDeadline", "ValueReader", "time_left_s", "typed_value")
 
-T = TypeVar("T")
 
 #: The response schema of a caller that does not know it. The call returns the described `TypedValue`.
 UNDECODED: Final[Schema[Any]] = Schema.bytes("undecoded")
@@ -32,7 +31,7 @@ def typed_value(route: Route[Any], value: object, what: str) -> TypedValue:
     return TypedValue(data, route.schema.id, sent_description(route.schema))
 
 
-class ValueReader(Generic[T]):
+class ValueReader[T]:
     """Decodes the requests or responses of a call, including those with a compatible schema."""
 
     def __init__(self, route: Route[T]) -> None:

@@ -137,7 +137,9 @@ class NodeLog:
         """
         return self._status()
 
-    async def _ask(self, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def _ask[RequestT, ResponseT](
+        self, call: Call[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Retry until a voter responds, for at most `CALL_S`.
 
         :raises TransportTimeout: if the only voter did not respond

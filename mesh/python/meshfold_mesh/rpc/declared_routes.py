@@ -33,7 +33,7 @@ QUERY_TIMEOUT_S: Final = 3.0
 
 
 class _Admin(Protocol):
-    def query(
+    def query[RequestT, ResponseT](
         self, call: Call[RequestT, ResponseT], request: RequestT, /, *, timeout: float
     ) -> Awaitable[ResponseT]: ...
 
@@ -63,7 +63,9 @@ class Asking(Protocol):
         ...
 
 
-async def ask_voters(node: Asking, call: Call[RequestT, ResponseT], request: RequestT) -> ResponseT:
+async def ask_voters[RequestT, ResponseT](
+    node: Asking, call: Call[RequestT, ResponseT], request: RequestT
+) -> ResponseT:
     """Send a query to the voters, and give up after a few seconds.
 
     Raises the same errors as `NodeAdmin.query`.

@@ -7,7 +7,7 @@ this node may publish on subjects that the sender may not.
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import structs
 
@@ -49,7 +49,6 @@ _log = get_logger("meshfold.mesh")
 BOX_WORK: Final = 500
 REJECTION_WORK: Final = 200
 
-Request = TypeVar("Request", bound=Query | Write)
 #: The result of handling a request, either immediate or awaitable.
 Outcome = WriteOutcome | Awaitable[WriteOutcome]
 #: Sends a part of the response to one request, before its end.
@@ -58,7 +57,7 @@ SendPart = Callable[[ResponseMessage], None]
 _Seal = Callable[[ResponseMessage], bytes]
 
 
-class RequestListener(Generic[Request]):
+class RequestListener[Request: Query | Write]:
     """Receives the requests of one kind."""
 
     def __init__(

@@ -81,7 +81,7 @@ class Requester:
         """The number of times that the connection to the broker was re-established."""
         return self._connection.transport.counters().get("reconnects", 0)
 
-    async def ask(
+    async def ask[RequestT, ResponseT](
         self,
         recipient: Identity,
         call: Call[RequestT, ResponseT],

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
@@ -35,7 +35,7 @@ RUNNING_PER_MEMBER_MAX: Final = 96
 class Handlers(Protocol):
     """Where handlers of queries are registered."""
 
-    def serve(
+    def serve[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         handler: Callable[[Identity, RequestT], Awaitable[ResponseT]],
@@ -47,7 +47,7 @@ class Handlers(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class ResponseParts(Generic[ResponseT]):
+class ResponseParts[ResponseT]:
     """Lets the handler of a request with several items respond to some of them early."""
 
     #: sends a part of the response
@@ -98,7 +98,7 @@ class Responder:
         served = self._served.get(query.command)
         return served is not None and served.call.has_own_limits
 
-    def serve(
+    def serve[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         handler: Callable[[Identity, RequestT], Awaitable[ResponseT]],
@@ -126,7 +126,7 @@ class Responder:
 
         self._served[call.name] = _Served(call, check_and_handle)
 
-    def serve_in_parts(
+    def serve_in_parts[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         handler: Callable[[Identity, RequestT, ResponseParts[ResponseT]], Awaitable[ResponseT]],
@@ -141,7 +141,7 @@ class Responder:
 
         self._served[call.name] = _Served(call, check_and_handle)
 
-    async def answer_self(
+    async def answer_self[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         request: RequestT,
@@ -185,7 +185,7 @@ class Responder:
         subject = self._connection.subjects.voter_queries(self._me.identity.tag)
         return await self._connection.transport.subscribe(subject, self._listener.take)
 
-    def _decode(self, call: Call[RequestT, Any], query: Query, sender: Identity) -> RequestT:
+    def _decode[RequestT](self, call: Call[RequestT, Any], query: Query, sender: Identity) -> RequestT:
         try:
             return call.decode_request(query.args)
         except FrameRejected as error:

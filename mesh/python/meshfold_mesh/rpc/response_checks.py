@@ -38,7 +38,7 @@ _ANY: Final = (*_OWNING, *_READING, Action.WRITE_REQUEST, Action.DEBUG_READ)
 _NEEDED: Final = {"share": _OWNING, "out": _OWNING, "read": _READING, "in": _READING, "local": _ANY}
 
 
-def check_response(answer: ResponseT, sender: Identity, book: GrantStore) -> ResponseT:
+def check_response[ResponseT](answer: ResponseT, sender: Identity, book: GrantStore) -> ResponseT:
     """Return a response without the rows of routes for which its sender has no grant.
 
     :raises FrameRejected: with reason `format` if it is nested too deeply, `member` if it names another node

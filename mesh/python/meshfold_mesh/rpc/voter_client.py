@@ -32,7 +32,7 @@ REDIRECTS_MAX: Final = 3
 ASK_S_MAX: Final = 10.0
 
 #: (voter, request, its challenge) -> the request with a proof of possession for that voter
-Prove = Callable[[Identity, RequestT, bytes], RequestT]
+type Prove[RequestT] = Callable[[Identity, RequestT, bytes], RequestT]
 
 
 class VoterClient:
@@ -83,7 +83,7 @@ class VoterClient:
         """Send the next query to another voter."""
         self._current += 1
 
-    async def _ask_one(
+    async def _ask_one[RequestT, ResponseT](
         self,
         voter: Identity,
         call: Call[RequestT, ResponseT],
@@ -111,7 +111,7 @@ class VoterClient:
                         " the request may have been executed"
                     )
 
-    async def _send(
+    async def _send[RequestT, ResponseT](
         self,
         voter: Identity,
         call: Call[RequestT, ResponseT],
@@ -126,7 +126,7 @@ class VoterClient:
             request = prove(voter, request, answer.challenge)
         return await self._requester.ask(voter, call, request, timeout_s, as_voter=as_voter)
 
-    async def ask_once(
+    async def ask_once[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         request: RequestT,
@@ -160,7 +160,7 @@ class VoterClient:
                 raise
         raise AssertionError("the loop returns or raises")
 
-    async def ask(
+    async def ask[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         request: RequestT,
@@ -196,7 +196,7 @@ class VoterClient:
         known = self._known_voters
         return len(known.replicas) == 1 and known.number == 0
 
-    async def _poll(
+    async def _poll[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         request: RequestT,
@@ -216,7 +216,7 @@ class VoterClient:
         self._current = next((at for at, voter in enumerate(self._voters) if voter.tag == leader.tag), 0)
         return answer
 
-    async def _find_leader_and_ask(
+    async def _find_leader_and_ask[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         request: RequestT,

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Generic
+from typing import Any, Final
 
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
@@ -24,7 +24,7 @@ SLOW_PAUSE_S_MAX: Final = 2.0
 TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader, NoQuorum)
 
 
-class VoterPoll(Generic[ResponseT]):
+class VoterPoll[ResponseT]:
     """One request to the voters. They are queried in rounds, and none has two pending queries at once.
 
     :param name: the name of the call

@@ -7,7 +7,7 @@ waiting.
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -49,11 +49,9 @@ OWNER_SHARE: Final = 0.8
 #: The polling interval in seconds while looking for an owner.
 LOOK_S: Final = 0.02
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class WriteResponse(Generic[T]):
+class WriteResponse[T]:
     """The outcome of a write request.
 
     `state` is `acknowledged` or `refused` if the device responded, and `reported` if it only published a
@@ -133,7 +131,7 @@ class WriteClient:
         self._waiting: dict[tuple[str, str | None], list[asyncio.Future[list[Identity]]]] = {}
         self._scope = scope
 
-    async def request(
+    async def request[T](
         self,
         r: Route[T],
         value: T,
@@ -334,7 +332,7 @@ def _decode(document: bytes, owner: Identity) -> WriteOutcome:
         raise FrameRejected(error.reason, what) from None
 
 
-def _read(r: Route[T], outcome: WriteOutcome, owner: str) -> WriteResponse[T]:
+def _read[T](r: Route[T], outcome: WriteOutcome, owner: str) -> WriteResponse[T]:
     if outcome.error is not None:
         raise outcome.error.to_error(owner)
     try:

@@ -4,14 +4,13 @@ import contextlib
 import difflib
 from collections.abc import Collection, Generator
 from datetime import date
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_mesh.rules.lines import Place, line_of
 
 __all__ = ("Document", "choices")
 
-T = TypeVar("T")
 
 _KINDS: Final[dict[type, str]] = {
     dict: "a table",
@@ -41,7 +40,7 @@ class Document:
         except (ConfigError, WiringError) as error:
             raise self.error(place, error.what, error.fix) from None
 
-    def typed(self, place: Place, value: object, kind: type[T]) -> T:
+    def typed[T](self, place: Place, value: object, kind: type[T]) -> T:
         """Return `value`, after checking that it has the type `kind`."""
         if not isinstance(value, kind):
             name = next(step for step in reversed(place) if isinstance(step, str))

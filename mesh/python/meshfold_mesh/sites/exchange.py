@@ -11,7 +11,7 @@ import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -27,14 +27,12 @@ from meshfold_mesh.sites.rpc_messages import RpcMessage
 
 __all__ = ("SiteCall", "SiteExchange")
 
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 
 _RESPONSE: Final = "answer"
 
 
 @dataclass(frozen=True)
-class SiteCall(Generic[RequestT, ResponseT]):
+class SiteCall[RequestT, ResponseT]:
     """The declaration of a call between sites: its name, request type and response type."""
 
     name: str
@@ -88,7 +86,7 @@ class SiteExchange:
         self._rate = budgets.create(SITE_CALLS)
         self._open = budgets.create(SITE_OPEN_CALLS)
 
-    def serve(
+    def serve[RequestT, ResponseT](
         self, call: SiteCall[RequestT, ResponseT], handler: Callable[[RequestT, float], Awaitable[ResponseT]]
     ) -> None:
         """Handle a call with `handler(request, seconds_left)`.
@@ -97,7 +95,7 @@ class SiteExchange:
         """
         self._served[call.name] = call, handler
 
-    async def ask(
+    async def ask[RequestT, ResponseT](
         self, call: SiteCall[RequestT, ResponseT], request: RequestT, timeout_s: float
     ) -> ResponseT:
         """Send a request to the remote site, and return its response.

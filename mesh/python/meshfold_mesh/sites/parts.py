@@ -37,7 +37,7 @@ __all__ = ("LinkNode", "LinkParts")
 class LinkAdmin(Protocol):
     """The methods of `NodeAdmin` with which the links query their own mesh."""
 
-    def query(
+    def query[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         request: RequestT,
@@ -49,7 +49,7 @@ class LinkAdmin(Protocol):
         """Query one node."""
         ...
 
-    def query_all(
+    def query_all[RequestT, ResponseT](
         self, call: Call[RequestT, ResponseT], request: RequestT, /, *, timeout: float | None = None
     ) -> Awaitable[Responses[ResponseT]]:
         """Query all nodes."""

@@ -12,7 +12,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import dataclass, replace
 from functools import partial
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.protocol.report import Report
@@ -22,7 +22,6 @@ from meshfold_mesh.telemetry.readiness import HealthLine, page_of, readiness_che
 
 __all__ = ("HealthSource", "Reports", "serve_health", "share_health")
 
-T = TypeVar("T")
 
 LOOP_S: Final = 3.0
 #: The timeout in seconds for a responsive loop to build its reports. A node may have many routes.
@@ -113,7 +112,7 @@ def _answer(title: str, checks: list[HealthLine], request: PageRequest) -> tuple
     return HTTPStatus.OK if ok else HTTPStatus.SERVICE_UNAVAILABLE, TEXT, text.encode()
 
 
-def _in_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+def _in_loop[T](loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[T]], timeout_s: float) -> T:
     async def run() -> T:
         return await work()
 

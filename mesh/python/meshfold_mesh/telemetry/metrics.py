@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -26,7 +26,6 @@ from meshfold_mesh.protocol.route_rows import BridgeRow, Latencies, QueueRow
 
 __all__ = ("METRIC_SECTIONS", "content_type", "render")
 
-R = TypeVar("R")
 _Labels = tuple[str, ...]
 
 #: The sections that a report needs for all metrics.
@@ -71,7 +70,7 @@ class _Collector:
 
 
 @dataclass(frozen=True)
-class _Table(Generic[R]):
+class _Table[R]:
     """Rows with their label values. Each metric exports one value per row.
 
     Rows with equal labels, such as those of `other`, are summed. A value of None is omitted. With `by`, the

@@ -315,7 +315,7 @@ class LeaderHandlers:
         self._responder = responder
         self._control = control
 
-    def serve(
+    def serve[RequestT, ResponseT](
         self,
         call: Call[RequestT, ResponseT],
         handler: Callable[[Identity, RequestT], Awaitable[ResponseT]],

@@ -204,7 +204,7 @@ class VoterChanges:
             raise _not_yet("no majority of the voters signed the new voter list")
         return decided
 
-    async def _query_each(
+    async def _query_each[ResponseT](
         self, voters: Iterable[Identity], call: Call[LeaderIndex, ResponseT]
     ) -> list[tuple[Identity, ResponseT]]:
         """Query voters concurrently. Return those that responded, with their responses."""

@@ -287,7 +287,9 @@ def _url_of(text: str) -> str:
     return ",".join(urls)
 
 
-def _query_voters(chosen: Context, fetch: Callable[[Node], Awaitable[ResponseT]]) -> ResponseT | None:
+def _query_voters[ResponseT](
+    chosen: Context, fetch: Callable[[Node], Awaitable[ResponseT]]
+) -> ResponseT | None:
     """Send a query about tokens to the voters.
 
     Return None if the caller should use only the local directory, either because it holds the tokens of all

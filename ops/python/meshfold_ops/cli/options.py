@@ -6,7 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
 import typer
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 __all__ = ("AsJson", "ContextOption", "HealthListen", "Invocation", "LogFormat", "LogLevel", "on_mesh")
 
-T = TypeVar("T")
 
 AsJson = Annotated[bool, typer.Option("--json", help="print one JSON document on stdout")]
 ContextOption = Annotated[
@@ -61,7 +60,7 @@ class Invocation:
     creds: Path | None
     as_json: bool
 
-    def run(
+    def run[T](
         self,
         operation: Callable[[Node], Awaitable[T]],
         *,
@@ -92,7 +91,7 @@ class Invocation:
         """Return the options that override settings."""
         return {"nats": self.nats, "creds": str(self.creds) if self.creds else None}
 
-    def emit(self, document: T, lines: Callable[[T], list[str]]) -> None:
+    def emit[T](self, document: T, lines: Callable[[T], list[str]]) -> None:
         """Print the document as JSON with `--json`, and as `lines(document)` otherwise."""
         emit(document, as_json=self.as_json, lines=lines)
 

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import TransportClosed
@@ -18,13 +18,12 @@ from meshfold_mesh.telemetry import TelemetrySettings
 
 __all__ = ("run_on_mesh",)
 
-T = TypeVar("T")
 
 #: How often to check that a local mesh is still running.
 ALIVE_S = 0.5
 
 
-def run_on_mesh(
+def run_on_mesh[T](
     context: str | None,
     options: Mapping[str, Any],
     operation: Callable[[Node], Awaitable[T]],
@@ -47,7 +46,7 @@ def run_on_mesh(
         return asyncio.run(_run(mesh_context, operation, quiet=not publishing, needs_keys=needs_keys))
 
 
-async def _run(
+async def _run[T](
     context: Context, operation: Callable[[Node], Awaitable[T]], *, quiet: bool, needs_keys: bool
 ) -> T:
     name = context.member or OPERATOR

@@ -7,7 +7,6 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -28,7 +27,6 @@ __all__ = (
     "standard_streams",
 )
 
-DocumentT = TypeVar("DocumentT")
 
 LEVELS = ("debug", "info", "warning", "error")
 FORMATS = ("text", "json")
@@ -77,7 +75,7 @@ def drop_unwritable_output() -> None:
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def emit(document: DocumentT, *, as_json: bool, lines: Callable[[DocumentT], list[str]]) -> None:
+def emit[DocumentT](document: DocumentT, *, as_json: bool, lines: Callable[[DocumentT], list[str]]) -> None:
     """Print the document as JSON, or as `lines(document)` with control characters escaped."""
     put(
         json.dumps(document, default=_plain) + "\n"

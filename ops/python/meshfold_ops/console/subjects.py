@@ -1,17 +1,13 @@
 """Parses the JSON subject of a feed or an action that takes several arguments."""
 
-from typing import TypeVar
-
 import msgspec
 
 from meshfold_core.errors import ConfigError
 
 __all__ = ("parse_subject",)
 
-T = TypeVar("T")
 
-
-def parse_subject(subject: str, kind: type[T]) -> T:
+def parse_subject[T](subject: str, kind: type[T]) -> T:
     """Return the struct that a page has sent as JSON.
 
     :raises ConfigError: if it is not one of this kind

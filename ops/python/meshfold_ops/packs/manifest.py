@@ -1,6 +1,6 @@
 """The schema of `pack.json`, the manifest that lists the contents of a pack."""
 
-from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -9,7 +9,6 @@ from meshfold_core.errors import PackRejected, WiringError
 
 __all__ = ("ABI", "MANIFEST", "NAME", "Kind", "PackManifest", "PackTemplate", "read_json", "read_manifest")
 
-T = TypeVar("T")
 
 MANIFEST: Final = "pack.json"
 #: The version of the manifest and of the calling conventions.
@@ -58,7 +57,7 @@ class PackManifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     files: dict[str, str] = {}
 
 
-def read_json(data: bytes, name: str, kind: type[T]) -> T:
+def read_json[T](data: bytes, name: str, kind: type[T]) -> T:
     """Read a JSON file of a pack.
 
     :raises PackRejected: with reason `size` or `format`

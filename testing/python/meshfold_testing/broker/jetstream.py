@@ -7,7 +7,7 @@ consumers.
 import base64
 import time
 from collections.abc import Callable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -21,7 +21,6 @@ from meshfold_testing.broker.times import format_time
 
 __all__ = ("JetStreamApi",)
 
-T = TypeVar("T")
 _Answer = Mapping[str, object]
 
 #: The number of names in one page of a response.
@@ -65,7 +64,7 @@ class _ConsumerNames(_Request):
     offset: int = 0
 
 
-def _parse(body: bytes, kind: type[T]) -> T:
+def _parse[T](body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body or b"{}", type=kind)
     except msgspec.ValidationError as error:

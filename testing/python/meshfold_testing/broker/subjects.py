@@ -3,11 +3,7 @@
 In a pattern, `*` matches exactly one token, and a final `>` matches one or more tokens.
 """
 
-from typing import Generic, TypeVar
-
 __all__ = ("PatternTree", "is_literal", "is_pattern", "matches", "overlap")
-
-T = TypeVar("T")
 
 
 def is_pattern(text: bytes) -> bool:
@@ -43,7 +39,7 @@ def overlap(first: bytes, second: bytes) -> bool:
     return first.count(b".") == second.count(b".")
 
 
-class PatternTree(Generic[T]):
+class PatternTree[T]:
     """Values by pattern. The same calls give them in the same order."""
 
     __slots__ = ("_branches", "_values")

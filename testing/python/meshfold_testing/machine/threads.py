@@ -12,13 +12,12 @@ import traceback
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from meshfold_testing.machine.scheduler import Process, SimulationEnded, Sleeper, current, outside
 
 __all__ = ("Lock", "SimpleQueue", "Waiters", "join_thread", "start_program", "start_thread", "submit_to_pool")
 
-T = TypeVar("T")
 
 _REAL: Final[dict[str, Any]] = {
     "start": threading.Thread.start,
@@ -114,7 +113,7 @@ class Lock:
         self.release()
 
 
-class SimpleQueue(Generic[T]):
+class SimpleQueue[T]:
     """`queue.SimpleQueue`."""
 
     def __new__(cls) -> Any:
@@ -213,7 +212,7 @@ class _OrderedThreads(list[threading.Thread]):
         self.append(thread)
 
 
-def submit_to_pool(pool: Any, work: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
+def submit_to_pool[T](pool: Any, work: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
     """`ThreadPoolExecutor.submit`.
 
     A process uses a copy of a pool whose threads are real, or have ended with another process.

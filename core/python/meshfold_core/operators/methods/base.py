@@ -1,6 +1,6 @@
 """What all methods of `Pipeline` build on: its source, its stages, and how one is appended."""
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from meshfold_core.model.route import Route
 from meshfold_core.operators.ends import PipelineEnds
@@ -15,10 +15,8 @@ if TYPE_CHECKING:
 
 __all__ = ("PipelineBase",)
 
-T = TypeVar("T")
 
-
-class PipelineBase(Generic[T, End]):
+class PipelineBase[T, End = Any]:
     """An immutable list of stages on a route. Every instance is a `Pipeline`."""
 
     def __init__(

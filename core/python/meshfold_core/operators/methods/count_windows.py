@@ -1,7 +1,7 @@
 """The method of `Pipeline` for windows of a number of values."""
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from meshfold_core.durations import Duration, EventDuration, positive_ns
 from meshfold_core.guesses import (
@@ -32,13 +32,8 @@ if TYPE_CHECKING:
 
 __all__ = ("CountWindowMethods",)
 
-T = TypeVar("T")
-U = TypeVar("U")
-V = TypeVar("V")
-W = TypeVar("W")
 
-
-class CountWindowMethods(PipelineBase[T, End]):
+class CountWindowMethods[T, End = Any](PipelineBase[T, End]):
     """Count windows."""
 
     @overload
@@ -52,7 +47,7 @@ class CountWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[T, End]: ...
 
     @overload
-    def sliding_count_window(
+    def sliding_count_window[U](
         self,
         size: int,
         *,
@@ -61,12 +56,12 @@ class CountWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def sliding_count_window(
+    def sliding_count_window[U, V](
         self, size: int, *, aggregate: tuple[Aggregate[U], Aggregate[V]], **options: Unpack[CountOptions]
     ) -> Pipeline[tuple[U, V], End]: ...
 
     @overload
-    def sliding_count_window(
+    def sliding_count_window[U, V, W](
         self,
         size: int,
         *,

@@ -1,7 +1,7 @@
 """The methods of `Pipeline` that join it with other routes."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Unpack, overload
 
 from meshfold_core.durations import Duration, EventDuration, positive_ns
 from meshfold_core.guesses import (
@@ -36,33 +36,29 @@ if TYPE_CHECKING:
 
 __all__ = ("JoinMethods",)
 
-T = TypeVar("T")
-U = TypeVar("U")
-A = TypeVar("A")
-B = TypeVar("B")
 _VERSIONS_MAX: Final = 1 << 16
 
 
-class JoinMethods(PipelineBase[T, End]):
+class JoinMethods[T, End = Any](PipelineBase[T, End]):
     """Joins with latest values, with a table, and within an interval."""
 
     @overload
-    def join_latest(
+    def join_latest[A](
         self, other: Route[A], /, *, combine: None = None, **options: Unpack[LatestOptions]
     ) -> Pipeline[tuple[T, A], End]: ...
 
     @overload
-    def join_latest(
+    def join_latest[A, U](
         self, other: Route[A], /, *, combine: Callable[[T, A], U], **options: Unpack[LatestOptions]
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def join_latest(
+    def join_latest[A, B](
         self, second: Route[A], third: Route[B], /, *, combine: None = None, **options: Unpack[LatestOptions]
     ) -> Pipeline[tuple[T, A, B], End]: ...
 
     @overload
-    def join_latest(
+    def join_latest[A, B, U](
         self,
         second: Route[A],
         third: Route[B],
@@ -73,7 +69,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def join_latest(
+    def join_latest[U](
         self,
         second: Route[Any],
         third: Route[Any],
@@ -129,7 +125,7 @@ class JoinMethods(PipelineBase[T, End]):
         )
 
     @overload
-    def lookup_join(
+    def lookup_join[A](
         self,
         right: Route[A],
         combine: None = None,
@@ -139,7 +135,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[tuple[T, A], End]: ...
 
     @overload
-    def lookup_join(
+    def lookup_join[A, U](
         self,
         right: Route[A],
         combine: Callable[[T, A], U],
@@ -149,7 +145,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def lookup_join(
+    def lookup_join[A](
         self,
         right: Route[A],
         combine: None = None,
@@ -159,7 +155,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[tuple[T, A | None], End]: ...
 
     @overload
-    def lookup_join(
+    def lookup_join[A, U](
         self,
         right: Route[A],
         combine: Callable[[T, A | None], U],
@@ -241,7 +237,7 @@ class JoinMethods(PipelineBase[T, End]):
         return self.stage(stage, *combined(combine), label="join")
 
     @overload
-    def interval_join(
+    def interval_join[A](
         self,
         right: Route[A],
         within: EventDuration | None = None,
@@ -252,7 +248,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[tuple[T, A | None], End]: ...
 
     @overload
-    def interval_join(
+    def interval_join[A, U](
         self,
         right: Route[A],
         within: EventDuration,
@@ -263,7 +259,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def interval_join(
+    def interval_join[A, U](
         self,
         right: Route[A],
         within: EventDuration | None = None,
@@ -274,7 +270,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def interval_join(
+    def interval_join[A](
         self,
         right: Route[A],
         within: EventDuration | None = None,
@@ -283,7 +279,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[tuple[T, A], End]: ...
 
     @overload
-    def interval_join(
+    def interval_join[A, U](
         self,
         right: Route[A],
         within: EventDuration,
@@ -292,7 +288,7 @@ class JoinMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def interval_join(
+    def interval_join[A, U](
         self,
         right: Route[A],
         within: EventDuration | None = None,

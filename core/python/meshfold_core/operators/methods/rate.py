@@ -1,6 +1,6 @@
 """The methods of `Pipeline` that act on the time between values."""
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.durations import Duration, EventDuration, positive_ns
 from meshfold_core.errors import WiringError
@@ -21,10 +21,8 @@ if TYPE_CHECKING:
 
 __all__ = ("RateMethods",)
 
-T = TypeVar("T")
 
-
-class RateMethods(PipelineBase[T, End]):
+class RateMethods[T, End = Any](PipelineBase[T, End]):
     """Limits the rate of each key, and detects its silence."""
 
     def debounce(self, seconds: Duration) -> Pipeline[T, End]:

@@ -1,7 +1,7 @@
 """The method of `Pipeline` for windows that end with a pause."""
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from meshfold_core.durations import Duration, EventDuration, Instant
 from meshfold_core.guesses import (
@@ -31,13 +31,8 @@ if TYPE_CHECKING:
 
 __all__ = ("SessionWindowMethods",)
 
-T = TypeVar("T")
-U = TypeVar("U")
-V = TypeVar("V")
-W = TypeVar("W")
 
-
-class SessionWindowMethods(PipelineBase[T, End]):
+class SessionWindowMethods[T, End = Any](PipelineBase[T, End]):
     """Session windows."""
 
     @overload
@@ -51,7 +46,7 @@ class SessionWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[T, End]: ...
 
     @overload
-    def session_window(
+    def session_window[U](
         self,
         gap: EventDuration,
         *,
@@ -60,7 +55,7 @@ class SessionWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def session_window(
+    def session_window[U, V](
         self,
         gap: EventDuration,
         *,
@@ -69,7 +64,7 @@ class SessionWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[tuple[U, V], End]: ...
 
     @overload
-    def session_window(
+    def session_window[U, V, W](
         self,
         gap: EventDuration,
         *,
@@ -116,7 +111,7 @@ class SessionWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[T], End]: ...
 
     @overload
-    def session_window(
+    def session_window[U](
         self,
         gap: EventDuration,
         *,
@@ -126,7 +121,7 @@ class SessionWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[U], End]: ...
 
     @overload
-    def session_window(
+    def session_window[U, V](
         self,
         gap: EventDuration,
         *,
@@ -136,7 +131,7 @@ class SessionWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[tuple[U, V]], End]: ...
 
     @overload
-    def session_window(
+    def session_window[U, V, W](
         self,
         gap: EventDuration,
         *,

@@ -1,7 +1,7 @@
 """The methods of `Pipeline` with which a program keeps its own state for each key."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from meshfold_core.durations import Duration, EventDuration, Instant, event_ns
 from meshfold_core.model.arguments import reject_unused
@@ -26,16 +26,12 @@ if TYPE_CHECKING:
 
 __all__ = ("StateMethods",)
 
-T = TypeVar("T")
-U = TypeVar("U")
-S = TypeVar("S")
 
-
-class StateMethods(PipelineBase[T, End]):
+class StateMethods[T, End = Any](PipelineBase[T, End]):
     """Running results, and functions with state and timers."""
 
     @overload
-    def scan(
+    def scan[U](
         self,
         f: Aggregate[U],
         *,
@@ -45,7 +41,7 @@ class StateMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def scan(
+    def scan[S](
         self,
         f: Callable[[S, T], S],
         initial: S,
@@ -56,7 +52,7 @@ class StateMethods(PipelineBase[T, End]):
     ) -> Pipeline[S, End]: ...
 
     @overload
-    def scan(
+    def scan[S, U](
         self,
         f: Callable[[S, T], tuple[S, U]],
         initial: S,
@@ -108,7 +104,7 @@ class StateMethods(PipelineBase[T, End]):
             return values.process(on_value, initial, expire=expire, keys_max=keys_max)
         return values.stage(Stage("with_key"), scan, Stage("carry"))
 
-    def process(
+    def process[S, U](
         self,
         on_value: Callable[[KeyState[S], T], Iterable[U] | None],
         initial: S,
@@ -169,7 +165,7 @@ class StateMethods(PipelineBase[T, End]):
         return self.stage(*sort, *time, Stage("with_time", config), process, results)
 
     @overload
-    def reduce(
+    def reduce[U](
         self,
         f: Aggregate[U],
         *,
@@ -179,7 +175,7 @@ class StateMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def reduce(
+    def reduce[U](
         self,
         f: Callable[[U, T], U],
         initial: U,

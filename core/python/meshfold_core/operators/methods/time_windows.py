@@ -1,7 +1,7 @@
 """The methods of `Pipeline` for windows whose bounds do not depend on the events."""
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from meshfold_core.durations import Duration, EventDuration, Instant
 from meshfold_core.guesses import (
@@ -35,13 +35,8 @@ if TYPE_CHECKING:
 
 __all__ = ("TimeWindowMethods",)
 
-T = TypeVar("T")
-U = TypeVar("U")
-V = TypeVar("V")
-W = TypeVar("W")
 
-
-class TimeWindowMethods(PipelineBase[T, End]):
+class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
     """Tumbling, hopping and calendar windows, and their provisional results."""
 
     @overload
@@ -55,7 +50,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[T, End]: ...
 
     @overload
-    def tumbling_window(
+    def tumbling_window[U](
         self,
         width: EventDuration,
         *,
@@ -64,7 +59,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def tumbling_window(
+    def tumbling_window[U, V](
         self,
         width: EventDuration,
         *,
@@ -73,7 +68,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[tuple[U, V], End]: ...
 
     @overload
-    def tumbling_window(
+    def tumbling_window[U, V, W](
         self,
         width: EventDuration,
         *,
@@ -120,7 +115,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[T], End]: ...
 
     @overload
-    def tumbling_window(
+    def tumbling_window[U](
         self,
         width: EventDuration,
         *,
@@ -130,7 +125,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[U], End]: ...
 
     @overload
-    def tumbling_window(
+    def tumbling_window[U, V](
         self,
         width: EventDuration,
         *,
@@ -140,7 +135,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[tuple[U, V]], End]: ...
 
     @overload
-    def tumbling_window(
+    def tumbling_window[U, V, W](
         self,
         width: EventDuration,
         *,
@@ -286,7 +281,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[T, End]: ...
 
     @overload
-    def hopping_window(
+    def hopping_window[U](
         self,
         width: EventDuration,
         slide: EventDuration,
@@ -296,7 +291,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def hopping_window(
+    def hopping_window[U, V](
         self,
         width: EventDuration,
         slide: EventDuration,
@@ -306,7 +301,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[tuple[U, V], End]: ...
 
     @overload
-    def hopping_window(
+    def hopping_window[U, V, W](
         self,
         width: EventDuration,
         slide: EventDuration,
@@ -358,7 +353,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[T], End]: ...
 
     @overload
-    def hopping_window(
+    def hopping_window[U](
         self,
         width: EventDuration,
         slide: EventDuration,
@@ -369,7 +364,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[U], End]: ...
 
     @overload
-    def hopping_window(
+    def hopping_window[U, V](
         self,
         width: EventDuration,
         slide: EventDuration,
@@ -380,7 +375,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[tuple[U, V]], End]: ...
 
     @overload
-    def hopping_window(
+    def hopping_window[U, V, W](
         self,
         width: EventDuration,
         slide: EventDuration,
@@ -470,7 +465,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[T, End]: ...
 
     @overload
-    def calendar_window(
+    def calendar_window[U](
         self,
         every: str,
         *,
@@ -479,7 +474,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[U, End]: ...
 
     @overload
-    def calendar_window(
+    def calendar_window[U, V](
         self,
         every: str,
         *,
@@ -488,7 +483,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[tuple[U, V], End]: ...
 
     @overload
-    def calendar_window(
+    def calendar_window[U, V, W](
         self,
         every: str,
         *,
@@ -522,7 +517,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[T], End]: ...
 
     @overload
-    def calendar_window(
+    def calendar_window[U](
         self,
         every: str,
         *,
@@ -532,7 +527,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[U], End]: ...
 
     @overload
-    def calendar_window(
+    def calendar_window[U, V](
         self,
         every: str,
         *,
@@ -542,7 +537,7 @@ class TimeWindowMethods(PipelineBase[T, End]):
     ) -> Pipeline[WindowResult[tuple[U, V]], End]: ...
 
     @overload
-    def calendar_window(
+    def calendar_window[U, V, W](
         self,
         every: str,
         *,

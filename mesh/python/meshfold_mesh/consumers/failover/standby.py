@@ -6,7 +6,7 @@ changelog from the beginning. If it falls behind the trimming, it restores the s
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import MeshfoldError
@@ -18,7 +18,6 @@ from meshfold_mesh.durable import DurableLog
 
 __all__ = ("Standby",)
 
-T = TypeVar("T")
 
 #: Seconds after an error before it follows again.
 RETRY_S: Final = 30.0
@@ -41,7 +40,7 @@ class Standby:
         """Follow the changelog until this node's next run."""
         self._is_wanted.set()
 
-    async def wait_for(self, campaign: Coroutine[Any, Any, T]) -> T:
+    async def wait_for[T](self, campaign: Coroutine[Any, Any, T]) -> T:
         """Return the result of a campaign, and follow the changelog meanwhile if that is wanted."""
         async with Subtasks() as subtasks:
             subtasks.start(self._follow())

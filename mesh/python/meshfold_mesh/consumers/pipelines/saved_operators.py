@@ -8,7 +8,7 @@ Invariants:
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.logs import get_logger
@@ -26,7 +26,6 @@ from meshfold_native import wall_ns
 
 __all__ = ("SavedOperators", "is_widened", "saved_widths")
 
-T = TypeVar("T")
 
 _log = get_logger("meshfold.mesh")
 
@@ -61,7 +60,7 @@ class _Known(NamedTuple):
 _OPERATORS: Final = Codec("pipeline.operators", dict[str, _Known])
 
 
-def _named(saved: Mapping[str, T], prefix: str) -> dict[str, T]:
+def _named[T](saved: Mapping[str, T], prefix: str) -> dict[str, T]:
     return {part.removeprefix(prefix): saved[part] for part in saved if part.startswith(prefix)}
 
 

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Subtasks
@@ -22,7 +22,6 @@ from meshfold_mesh.telemetry import Recorder
 
 __all__ = ("StepRunner",)
 
-T = TypeVar("T")
 
 #: Seconds after which a function that has not returned is reported as a problem.
 HANGS_S: Final = 30.0
@@ -155,7 +154,7 @@ class StepRunner:
             if not self.has_stopped:
                 await self._in_thread(self._work)
 
-    async def _in_thread(self, step: Callable[[], T]) -> T:
+    async def _in_thread[T](self, step: Callable[[], T]) -> T:
         """Run a step in a thread that does not keep the process alive if a function never returns."""
         with contextlib.closing(CallThreads(self._graph.spec.name.text, lambda _: step())) as threads:
             return cast("T", await threads.call(None))

@@ -2,14 +2,13 @@
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.protocol.queues import SettleResponse
 
 __all__ = ("BATCHES", "ResponseCache")
 
-Answer = TypeVar("Answer", bound=SettleResponse | int)
 
 #: The size limit of the cached responses, and the overhead that is counted for each name.
 ANSWERS_BYTES_MAX: Final = 1024 * 1024
@@ -27,14 +26,16 @@ class ResponseCache:
     def __init__(self, saved: Mapping[str, bytes]) -> None:
         self.parts = {name: data for name, data in saved.items() if name.startswith(_PREFIX)}
 
-    def recall(self, asker: str, number: int, kind: type[Answer]) -> Answer | None:
+    def recall[Answer: SettleResponse | int](
+        self, asker: str, number: int, kind: type[Answer]
+    ) -> Answer | None:
         """Return the cached response if the request was already executed."""
         if (data := self.parts.get(_PREFIX + asker)) is None:
             return None
         last, answer = _CACHED.decode(data)
         return answer if number <= last and isinstance(answer, kind) else None
 
-    def remember(self, asker: str, number: int, answer: Answer) -> Answer:
+    def remember[Answer: SettleResponse | int](self, asker: str, number: int, answer: Answer) -> Answer:
         """Replace the requester's cached response, and return the new one."""
         self.forget(asker)
         self.parts[_PREFIX + asker] = _CACHED.encode((number, answer))

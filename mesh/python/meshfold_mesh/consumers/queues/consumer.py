@@ -5,7 +5,7 @@ import contextlib
 import threading
 from collections.abc import Generator, Iterator
 from types import TracebackType
-from typing import Final, Generic, Literal, Self, TypeVar
+from typing import Final, Literal, Self
 
 from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.concurrency.iteration import Wake
@@ -31,7 +31,6 @@ from meshfold_mesh.protocol.queues import (
 
 __all__ = ("QueueConsumer",)
 
-T = TypeVar("T")
 
 #: Seconds between the heartbeats of a consumer that is not requesting a job.
 ALIVE_S: Final = 1.0
@@ -39,7 +38,7 @@ ALIVE_S: Final = 1.0
 CLOSE_S: Final = 5.0
 
 
-class QueueConsumer(Generic[T]):
+class QueueConsumer[T]:
     """A member of a queue's consumer group. `WorkQueue.consumer` returns one.
 
     Iterate over it with `for` or `async for` to receive jobs until it is closed, and close it with `with` or

@@ -8,7 +8,7 @@ import hashlib
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -33,7 +33,6 @@ from meshfold_native import unpack_events
 
 __all__ = ("FetchedJob", "Fetcher")
 
-T = TypeVar("T")
 
 LEASE_S_MAX: Final = 12 * 3600
 #: The seconds to wait for a host, which cover a takeover.
@@ -41,7 +40,7 @@ TIMEOUT_S: Final = 20.0
 
 
 @dataclass(frozen=True, slots=True)
-class FetchedJob(Generic[T]):
+class FetchedJob[T]:
     """A job from `WorkQueue.fetch`."""
 
     event: Event[T]

@@ -4,7 +4,7 @@ import contextlib
 import threading
 import weakref
 from types import TracebackType
-from typing import Any, Final, Generic, Literal, Self, TypeVar
+from typing import Any, Final, Literal, Self
 
 from meshfold_core.durations import Duration
 from meshfold_core.errors import MeshfoldError, Rejected, TooLarge, WiringError
@@ -18,7 +18,6 @@ from meshfold_mesh.protocol.queues import JOB_BYTES_MAX, REASON_CHARS_MAX, Outco
 
 __all__ = ("Job", "Lease")
 
-T = TypeVar("T")
 _NO_RESULT: Final = ...
 
 
@@ -85,7 +84,7 @@ class Lease:
                 self.lost = True
 
 
-class Job(Generic[T]):
+class Job[T]:
     """A job that is leased to one consumer, like a `Delivery` of a mailbox.
 
     Use it as a context manager. Leaving the block normally acknowledges the job, an exception returns it to

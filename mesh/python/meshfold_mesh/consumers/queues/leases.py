@@ -12,7 +12,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import DecodeError
@@ -26,8 +26,6 @@ from meshfold_mesh.protocol.queues import SILENT_S, LeaseResponse, Outcome
 from meshfold_native import unpack_events
 
 __all__ = ("Leases",)
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -46,7 +44,7 @@ class _Running:
     since_s: float
 
 
-class Leases(Generic[T]):
+class Leases[T]:
     """The jobs that a consumer holds. Not thread-safe.
 
     :param timeout_s: how long a job may run. None: without limit

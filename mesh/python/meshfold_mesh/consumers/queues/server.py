@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import hashlib
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import structs
 
@@ -37,7 +37,6 @@ from meshfold_security import GrantStore, Identity
 
 __all__ = ("QueueServer",)
 
-Query = TypeVar("Query", bound=MemberQuery)
 
 #: Seconds that `queue_lease` waits for a job.
 POLL_S: Final = 0.5
@@ -70,7 +69,7 @@ class QueueServer:
         runner.step()
         return runner, runner.task
 
-    def _of_consumer(self, sender: Identity, query: Query) -> Query:
+    def _of_consumer[Query: MemberQuery](self, sender: Identity, query: Query) -> Query:
         """Prefix the name of a consumer with its node's, so that no node can act for another."""
         if batch := BATCH_MEMBER.match(query.member):
             # Listings show the names of members, and must not reveal the secret.

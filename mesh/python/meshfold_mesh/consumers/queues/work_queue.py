@@ -4,7 +4,7 @@ import secrets
 import threading
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any, Final, Generic, Literal, Self, TypeVar
+from typing import Any, Final, Literal, Self
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
@@ -27,14 +27,13 @@ from meshfold_mesh.protocol.queues import JOBS_MAX, REASON_CHARS_MAX, MemberQuer
 
 __all__ = ("WorkQueue",)
 
-T = TypeVar("T")
 
 #: Maximum number of consumers per queue and node. Each has two open requests, and a host serves 64 per node
 #: at a time.
 CONSUMERS_MAX: Final = 16
 
 
-class WorkQueue(Consumer, Generic[T]):
+class WorkQueue[T](Consumer):
     """A job queue whose workers can run on any node. `Node.queue` returns one.
 
     With `host=False`, it has no tasks and no counters. Use `snapshot` instead.

@@ -12,7 +12,7 @@ import itertools
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -48,8 +48,6 @@ TOO_MANY_CONSUMERS: Final = 10026
 SUBJECTS_OVERLAP: Final = 10065
 OTHER_STREAM: Final = 10060
 RUN_MAX: Final = 2**64 - 1
-
-T = TypeVar("T")
 
 
 class _ApiError(msgspec.Struct):
@@ -154,7 +152,7 @@ class JetStream:
                 )
                 self._subscribed = True
 
-    async def request(
+    async def request[T](
         self,
         subject: str,
         data: bytes,
@@ -182,7 +180,7 @@ class JetStream:
             patient=patient,
         )
 
-    async def receive(
+    async def receive[T](
         self,
         send: Callable[[str], Awaitable[object]],
         subject: str,

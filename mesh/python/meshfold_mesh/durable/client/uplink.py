@@ -5,7 +5,7 @@ so that its heartbeats and queries do not wait long.
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from meshfold_core.errors import TransportTimeout
 from meshfold_mesh.durable.client.congestion import CongestionWindow, Transfer
@@ -14,7 +14,6 @@ from meshfold_mesh.transport import NatsTransport
 
 __all__ = ("Uplink",)
 
-T = TypeVar("T")
 
 #: The target time for sending and storing an entry: in seconds, or in round trips if that is longer. An
 #: outbox has one entry in flight, so it uses the connection for at least four out of five round trips.
@@ -64,7 +63,7 @@ class Uplink:
         """See `has_slow_commits`."""
         self._slow_commits_until = asyncio.get_running_loop().time() + SLOW_COMMIT_S
 
-    async def send(self, size_bytes: int, store: Callable[[float], Awaitable[T]]) -> T:
+    async def send[T](self, size_bytes: int, store: Callable[[float], Awaitable[T]]) -> T:
         """Wait for room, and call a function that stores an entry within a timeout in seconds.
 
         Its result or exception is passed on.
@@ -83,7 +82,7 @@ class Uplink:
             window.end(transfer, delivered_bytes)
         return result
 
-    async def _store(self, size_bytes: int, store: Callable[[float], Awaitable[T]]) -> T:
+    async def _store[T](self, size_bytes: int, store: Callable[[float], Awaitable[T]]) -> T:
         now = asyncio.get_running_loop().time
         began = now()
         try:

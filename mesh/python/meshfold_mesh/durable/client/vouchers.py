@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import time
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.durable.client.writers import PENDING_S
@@ -30,9 +30,6 @@ VOUCHERS_MAX: Final = MESH_ROUTES_MAX
 ANSWER_NS: Final = 10 * 10**9
 #: The timeout of that check, in seconds. If the voters are unavailable, their last response remains valid.
 RECHECK_S: Final = 1.0
-
-Q = TypeVar("Q", bound=VouchRequest | OpenVoucher)
-T = TypeVar("T", VouchResponse, VoucherKeys)
 
 
 class Vouchers:
@@ -71,7 +68,9 @@ class Vouchers:
             raise FrameRejected("revoked", "the other site had revoked the producer, or removed the voter")
         return answer
 
-    async def _query(self, call: Call[Q, T], query: Q) -> T:
+    async def _query[Q: VouchRequest | OpenVoucher, T: (VouchResponse, VoucherKeys)](
+        self, call: Call[Q, T], query: Q
+    ) -> T:
         answer: T | None = self._answers.pop(query, None)
         while answer is None:
             try:

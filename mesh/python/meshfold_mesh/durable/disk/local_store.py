@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain, takewhile
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshfold_core.concurrency.tasks import settle
 from meshfold_core.errors import StoreDamaged, StoreUnavailable
@@ -34,7 +34,6 @@ from meshfold_mesh.durable.disk.write_ahead_log import SALT_BYTES, OpenRow, Row,
 
 __all__ = ("REMOVED", "LocalStore", "OutboxTotals")
 
-T = TypeVar("T")
 #: The result of a call, and its work. None closes the file.
 _Call = tuple[asyncio.Future[Any], Callable[[sqlite3.Connection], object] | None]
 
@@ -105,7 +104,7 @@ class LocalStore:
         #: the open rows of earlier writers, by key; only the thread uses it
         self._recovered: dict[str, bytes] = {}
 
-    def _call(self, operation: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
+    def _call[T](self, operation: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
         if self._closed:
             raise StoreUnavailable(f"{self._path} is closed", path=str(self._path), because="closed")
         if self._thread is None:
@@ -133,7 +132,7 @@ class LocalStore:
             if operation is None:
                 return
 
-    def _run(self, operation: Callable[[sqlite3.Connection], T]) -> T:
+    def _run[T](self, operation: Callable[[sqlite3.Connection], T]) -> T:
         with typed_errors(self._path, if_damaged=_IF_DAMAGED):
             try:
                 if self._db is None:

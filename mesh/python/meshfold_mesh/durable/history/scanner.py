@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -30,7 +30,6 @@ from meshfold_security import Header
 
 __all__ = ("Scanner",)
 
-T = TypeVar("T")
 _DEFAULTS: Final = ReaderSettings()
 
 
@@ -54,7 +53,7 @@ class Scanner:
         #: the time of storing from which this node may read the route
         self.since_ns = 0
 
-    async def run(self, query: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, query: Callable[[], Awaitable[T]]) -> T:
         """Run a query, which may call the other methods. It is run again if the broker loses data meanwhile.
 
         :raises TransportTimeout: if it makes no progress

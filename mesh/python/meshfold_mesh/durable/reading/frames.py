@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.route import Route
@@ -22,7 +22,6 @@ from meshfold_security.voucher import Voucher
 
 __all__ = ("TURN_FRAMES", "Crossing", "StoredFrame", "StoredFrames")
 
-T = TypeVar("T")
 
 #: Frames and bytes after which other tasks get a turn.
 TURN_FRAMES: Final = 16
@@ -118,7 +117,7 @@ class StoredFrames:
         self._work = 0
         await asyncio.sleep(0)
 
-    async def poll(self, take: Callable[[StoredFrame], Awaitable[T]], *, wait: bool = True) -> T | None:
+    async def poll[T](self, take: Callable[[StoredFrame], Awaitable[T]], *, wait: bool = True) -> T | None:
         """Call a function with the next frame, and return its result.
 
         Return None if no frame has come for a while.

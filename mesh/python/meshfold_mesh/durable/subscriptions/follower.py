@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from meshfold_core.errors import (
     DecodeError,
@@ -29,14 +29,13 @@ from meshfold_mesh.protocol.supersessions import NEVER
 
 __all__ = ("Follower", "StreamBatch", "valid_events")
 
-T = TypeVar("T")
 
 #: The seconds that a producer of the route waits for the voters, before it starts by its own clock.
 VOTERS_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class StreamBatch(Generic[T]):
+class StreamBatch[T]:
     """Consecutive events from `Node.stream` with `batches=True`."""
 
     events: list[Event[T]]
@@ -48,7 +47,7 @@ class StreamBatch(Generic[T]):
     caught_up: bool
 
 
-class Follower(Generic[T]):
+class Follower[T]:
     """Reads a route for one call of `Node.stream`.
 
     :param is_shared: whether this node shares the route, in which case its outboxes are read too

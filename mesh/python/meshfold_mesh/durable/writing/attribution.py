@@ -10,7 +10,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, Unpack
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.envelope import Envelope
@@ -20,7 +20,6 @@ from meshfold_mesh.base.reply import is_running_loop
 
 __all__ = ("HandlerOutputs", "RouteAttribution")
 
-T = TypeVar("T")
 
 #: The addresses on which the calling handler has published.
 _ADDRESSES: Final[ContextVar[set[str] | None]] = ContextVar("addresses of a handler", default=None)
@@ -50,7 +49,7 @@ class RouteAttribution:
             else self._graph
         )
 
-    def try_publish(self, route: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+    def try_publish[T](self, route: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Call `Graph.try_publish`, and count the event."""
         self._add(1, 0)
         try:
@@ -61,7 +60,7 @@ class RouteAttribution:
         self._add(0, 1)
         return event
 
-    def publish_many(
+    def publish_many[T](
         self, route: Route[T], values: Sequence[T], *, times: Sequence[int] | None, keys: Sequence[str] | None
     ) -> None:
         """Call `Graph.publish_many`, and count the events."""
@@ -73,7 +72,7 @@ class RouteAttribution:
             raise
         self._add(0, len(values))
 
-    async def apublish(self, route: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+    async def apublish[T](self, route: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Call `Graph.apublish`, and count the event. Await it in the node's event loop."""
         event = await self._graph.apublish(route, value, **envelope)
         self.count()

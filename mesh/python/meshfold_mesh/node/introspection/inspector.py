@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import structs
 
@@ -53,7 +53,6 @@ if TYPE_CHECKING:
 
 __all__ = ("Inspector", "Peer", "Peers")
 
-T = TypeVar("T")
 
 #: Seconds that `why` waits for the value of a live event.
 VALUE_S: Final = 1.0
@@ -74,7 +73,7 @@ class Peer:
         """Return whether an error only shows that it is offline, as its `offline_max` allows."""
         return self._is_intermittent and isinstance(error, TransportTimeout)
 
-    async def ask(
+    async def ask[RequestT, ResponseT](
         self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
     ) -> ResponseT:
         """Send a request and return the response. It raises the errors of `NodeAdmin.query`."""
@@ -128,7 +127,7 @@ class Peers:
         others = {name: peer for name, peer in self.by_name.items() if name not in self.healthy}
         return replace(self, by_name=others)
 
-    async def each(self, ask: Callable[[Peer], Awaitable[T]]) -> Responses[T]:
+    async def each[T](self, ask: Callable[[Peer], Awaitable[T]]) -> Responses[T]:
         """Query all peers concurrently.
 
         Those for which `ask` raises a `MeshfoldError` are listed in `silent`.
@@ -137,7 +136,7 @@ class Peers:
         return await _each(self.by_name.values(), ask, fallen, self.offline)
 
 
-async def _each(
+async def _each[T](
     peers: Iterable[Peer], ask: Callable[[Peer], Awaitable[T]], missing: Iterable[str], absent: Iterable[str]
 ) -> Responses[T]:
     answers: dict[str, T] = {}
@@ -245,7 +244,7 @@ class Inspector:
         }
         return Peers(peers, list(everyone.silent), everyone.complete, everyone.offline, everyone.healthy)
 
-    async def ask(
+    async def ask[RequestT, ResponseT](
         self,
         name: str | None,
         call: Call[RequestT, ResponseT],
@@ -264,7 +263,7 @@ class Inspector:
             )
         return await self._requester.ask(identity, call, request, timeout_s)
 
-    async def ask_all(
+    async def ask_all[RequestT, ResponseT](
         self, call: Call[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
     ) -> Responses[ResponseT]:
         """See `NodeAdmin.query_all`."""

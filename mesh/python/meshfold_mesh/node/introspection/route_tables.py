@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
@@ -41,8 +41,6 @@ if TYPE_CHECKING:
 
 __all__ = ("RouteTables",)
 
-K = TypeVar("K")
-T = TypeVar("T")
 
 #: A page ends with the route that takes it beyond this size.
 PAGE_BYTES: Final = 384 * 1024
@@ -339,7 +337,7 @@ def _is_awaited(edge: EdgeInfo) -> bool:
     return edge.operator is None and edge.route.addr.plane != "debug"
 
 
-def _grouped(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
+def _grouped[K, T](pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
     groups: dict[K, list[T]] = {}
     for key, item in pairs:
         groups.setdefault(key, []).append(item)

@@ -2,15 +2,12 @@
 
 import sys
 from collections.abc import Callable
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from meshfold_mesh.consumers.consumer import Consumer, name_in_use
 from meshfold_mesh.live import Bridge
 
 __all__ = ("DeclaredNames",)
-
-Handle = TypeVar("Handle", bound=Bridge | Consumer)
 
 
 class DeclaredNames:
@@ -20,7 +17,9 @@ class DeclaredNames:
         #: The node's scope refers to each handle until it is closed.
         self._handles = WeakValueDictionary[str, Bridge | Consumer]()
 
-    def claim(self, name: str, kind: str, start: Callable[[], Handle], *, is_unique: bool) -> Handle:
+    def claim[Handle: Bridge | Consumer](
+        self, name: str, kind: str, start: Callable[[], Handle], *, is_unique: bool
+    ) -> Handle:
         """Call `start`, unless a handler or pipeline with this name is open.
 
         :param is_unique: False if the name identifies nothing that is saved, so that a program may repeat it.

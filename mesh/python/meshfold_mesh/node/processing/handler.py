@@ -6,11 +6,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import (
     TYPE_CHECKING,
     Any,
-    Generic,
     Protocol,
     Self,
     TypedDict,
-    TypeVar,
     overload,
 )
 
@@ -28,13 +26,8 @@ if TYPE_CHECKING:
 
 __all__ = ("Handler", "OnDecorator", "OnOptions", "ServeDecorator", "handler_name")
 
-Argument = TypeVar("Argument")
-Result = TypeVar("Result")
-Values = TypeVar("Values")
-Events = TypeVar("Events")
 
-
-class Handler(Consumer, Generic[Argument, Result]):
+class Handler[Argument, Result](Consumer):
     """A `Consumer` that runs a function for events or calls. `Node.on` and `Node.serve` return one.
 
     Calling the handler calls the function directly, which is useful in unit tests. Only the handler of a
@@ -104,17 +97,17 @@ class Handler(Consumer, Generic[Argument, Result]):
         return self._run.close()
 
 
-class OnDecorator(Protocol[Values, Events]):
+class OnDecorator[Values, Events](Protocol):
     """The decorator that `Node.on` returns. It accepts a function of values, or a function of events."""
 
     @overload
-    def __call__(self, function: Callable[[Values], Result], /) -> Handler[Values, Result]: ...
+    def __call__[Result](self, function: Callable[[Values], Result], /) -> Handler[Values, Result]: ...
 
     @overload
-    def __call__(self, function: Callable[[Events], Result], /) -> Handler[Events, Result]: ...
+    def __call__[Result](self, function: Callable[[Events], Result], /) -> Handler[Events, Result]: ...
 
 
-class ServeDecorator(Protocol[Argument, Result]):
+class ServeDecorator[Argument, Result](Protocol):
     """The decorator that `Node.serve` returns. It accepts a function from the request to the response."""
 
     @overload

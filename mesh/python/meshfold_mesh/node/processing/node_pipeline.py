@@ -7,7 +7,7 @@ follow a watermark: the read time (see `consumers/pipelines/read_time.py`).
 
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from meshfold_core.durations import Duration, positive_ns
 from meshfold_core.model.clocks import SystemClock
@@ -19,12 +19,11 @@ from meshfold_mesh.consumers.pipelines.read_time import read_time_route
 
 __all__ = ("NodePipeline",)
 
-T = TypeVar("T")
 #: How often later stages learn of the read time, in ns. Each time may cost a checkpoint.
 PROGRESS_NS: Final = 10 * 10**9
 
 
-class NodePipeline(Pipeline[T, Consumer]):
+class NodePipeline[T](Pipeline[T, Consumer]):
     """The pipeline of `Node.pipe`."""
 
     def silent_after(self, duration: Duration) -> Pipeline[T, Consumer]:

@@ -206,7 +206,7 @@ class ContactHandlers:
             return FoundRoute(any(pattern_covers(wanted.pattern, other) for other in shared), [])
         for at in range(len(parts)):
             shared += sorted(directory.shared_addresses(".".join((*parts[:at], "*", *parts[at + 1 :]))))
-        near = (other for other in shared if sum(map(str.__ne__, parts, other.split("."))) == 1)
+        near = (other for other in shared if sum(map(str.__ne__, parts, other.split("."), strict=False)) == 1)
         return FoundRoute(False, list(filter(may_read, islice(near, SIMILAR_MAX))))
 
     def _entries(self) -> dict[str, ListedMember]:

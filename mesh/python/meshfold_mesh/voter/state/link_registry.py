@@ -9,7 +9,7 @@
 """
 
 from itertools import takewhile
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -23,7 +23,6 @@ from meshfold_security.root_chain import RootChain
 
 __all__ = ("SITES", "TOKENS", "IssuedToken", "LinkRegistry", "RemoteVoters", "Revoked", "sites_with_next_key")
 
-T = TypeVar("T")
 
 PREFIX: Final = "link/"
 SITES: Final = f"{PREFIX}site/"
@@ -103,11 +102,11 @@ class LinkRegistry:
     def __init__(self, log: RaftLog) -> None:
         self._log = log
 
-    def _get(self, key: str, codec: Codec[T]) -> T | None:
+    def _get[T](self, key: str, codec: Codec[T]) -> T | None:
         saved = self._log.state.values.get(PREFIX + key)
         return None if saved is None else codec.decode(saved.value)
 
-    def _all(self, prefix: str, codec: Codec[T]) -> dict[str, T]:
+    def _all[T](self, prefix: str, codec: Codec[T]) -> dict[str, T]:
         return {
             key.removeprefix(PREFIX + prefix): codec.decode(saved.value)
             for key, saved in sorted(self._log.state.snapshot(PREFIX + prefix).items())

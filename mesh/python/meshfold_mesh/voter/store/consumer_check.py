@@ -10,7 +10,7 @@ what the last one missed.
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.errors import MeshfoldError
@@ -28,7 +28,6 @@ from meshfold_security.identity import SKEW_MS
 
 __all__ = ("ConsumerCheck",)
 
-T = TypeVar("T")
 
 #: The seconds between periodic checks. They catch a consumer that another voter created just as its grant
 #: ended.
@@ -111,7 +110,7 @@ class ConsumerCheck:
         ]
 
 
-async def _try_all(check: Callable[[T], Awaitable[None]], items: list[T]) -> None:
+async def _try_all[T](check: Callable[[T], Awaitable[None]], items: list[T]) -> None:
     """Raise an error only at the end, so that an offline server does not prevent the other checks."""
     failure = None
     for item in items:

@@ -18,7 +18,7 @@
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property, reduce
-from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Final, Literal, NamedTuple, cast
 
 import msgspec
 
@@ -71,7 +71,6 @@ __all__ = (
     "task_key",
 )
 
-T = TypeVar("T")
 
 PREFIX: Final = "durable/"
 #: The `delivery` of a route that is not stored.
@@ -398,7 +397,7 @@ class StoreCatalog:
         """Call a function whenever the record of a linked site changes."""
         self._log.state.observe(f"{LINKS}site/", lambda *_: on_change())
 
-    def _get(self, key: str, codec: VersionedCodec[T]) -> T | None:
+    def _get[T](self, key: str, codec: VersionedCodec[T]) -> T | None:
         saved = self._log.state.values.get(PREFIX + key)
         if saved is None:
             return None
@@ -416,7 +415,7 @@ class StoreCatalog:
                 if (saved := self._log.state.values.get(PREFIX + key)) is not None:
                     self._prefetched[key] = saved.value, codec.decode(saved.value)
 
-    def _all(self, prefix: str, codec: VersionedCodec[T]) -> dict[str, T]:
+    def _all[T](self, prefix: str, codec: VersionedCodec[T]) -> dict[str, T]:
         return {
             key.removeprefix(PREFIX + prefix): codec.decode(saved.value)
             for key, saved in self._log.state.snapshot(PREFIX + prefix).items()

@@ -14,7 +14,7 @@ import os
 import re
 from collections.abc import Callable, Coroutine, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -38,7 +38,6 @@ from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 
 __all__ = ("StoreStream", "StoredMessage", "StreamInfo")
 
-T = TypeVar("T")
 
 #: Timeout of one call, in seconds.
 CALL_S: Final = 3.0
@@ -210,7 +209,7 @@ class StoreStream:
     def _subjects(self) -> list[str]:
         return [self.subjects.every(kind) for kind in ("s", "sp")]
 
-    async def _call(self, what: str, kind: type[T], timeout_s: float = CALL_S, /, **body: object) -> T:
+    async def _call[T](self, what: str, kind: type[T], timeout_s: float = CALL_S, /, **body: object) -> T:
         transport = self._connection.transport
         try:
             return await self.jetstream.request(f"$JS.API.{what}", msgspec.json.encode(body), kind, timeout_s)
@@ -219,7 +218,7 @@ class StoreStream:
                 raise not_enabled() from None
             raise
 
-    async def _promptly(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _promptly[T](self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Make a call that a reader waits for. It must be idempotent."""
         if not self.is_clustered:
             return await call()

@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -17,7 +17,6 @@ from meshfold_security import Identity
 
 __all__ = ("VoterPod", "log")
 
-T = TypeVar("T")
 
 log = get_logger("meshfold.kubernetes")
 COMMAND_S: Final = 180.0
@@ -87,7 +86,7 @@ class VoterPod:
             item=plan.root_secret,
         )
 
-    def read(self, kind: type[T], *arguments: str) -> T:
+    def read[T](self, kind: type[T], *arguments: str) -> T:
         """Run a `meshfold` command, and return its JSON document as a `kind`."""
         try:
             return msgspec.convert(self.run(*arguments), kind)
