@@ -15,7 +15,9 @@ unexport PYTHONDONTWRITEBYTECODE
 export UV := $(shell PATH="$(PATH)"; uv --version >/dev/null 2>&1 && echo uv || echo $(CURDIR)/target/uv/bin/uv)
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest
-PARALLEL := -n auto --dist loadscope --no-loadscope-reorder
+# By default, a worker that crashes is replaced, and its test runs again.
+WORKERS := -n auto --max-worker-restart=0
+PARALLEL := $(WORKERS) --dist loadscope --no-loadscope-reorder
 ARGS ?=
 
 help:
@@ -99,7 +101,7 @@ soak: bootstrap
 	echo 'soak: long tests'
 	$(PYTEST) $(PARALLEL) -m soak --new-seeds=$(SEED) --ignore testing/tests/life $(ARGS)
 	echo 'soak: lives of the plant, twenty of them for three years'
-	$(PYTEST) -n auto --dist worksteal -m soak --new-seeds=$(SEED) testing/tests/life $(ARGS)
+	$(PYTEST) $(WORKERS) --dist worksteal -m soak --new-seeds=$(SEED) testing/tests/life $(ARGS)
 	echo 'soak: the simulation of Raft'
 	MESHFOLD_SEEDS=$(SEED)..$$(($(SEED) + 150)) $(MAKE) test-rust
 	echo 'soak: five minutes of chaos'

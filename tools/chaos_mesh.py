@@ -23,7 +23,7 @@ from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.member.enrolment.local_enrolment import operator_of
-from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.voter.voter_admin import VoterAdmin

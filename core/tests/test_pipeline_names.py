@@ -1,6 +1,7 @@
 """The methods of `Pipeline` keep the saved state of their predecessors, and a wrong name says what to use."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
@@ -94,7 +95,7 @@ def test_a_wrong_method_names_the_right_one(guess: str, successor: str) -> None:
 def test_a_wrong_keyword_names_the_right_one(
     method: Any, argument: object, guess: str, successor: str
 ) -> None:
-    assert guess not in inspect.signature(method).parameters
+    assert guess not in inspect.signature(method, annotation_format=Format.STRING).parameters
     with pytest.raises(TypeError, match=f"no parameter '{guess}': .*{successor}"):
         method(None, argument, **{guess: 1})
 

@@ -9,6 +9,7 @@ import functools
 import pkgutil
 import re
 import subprocess
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -153,7 +154,7 @@ def is_attribute(dotted: str) -> bool:
         target = getattr(target, name)
         if isinstance(target, property | functools.cached_property):
             getter = target.fget if isinstance(target, property) else target.func
-            target = roots().get(getattr(getter, "__annotations__", {}).get("return", ""))
+            target = roots().get(get_annotations(getter, format=Format.STRING).get("return", ""))
             if target is None:
                 break
     return True

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -57,11 +58,14 @@ def parameters() -> Iterator[tuple[str, str, str]]:
             calls |= {f"{name}.{own}": member for own, member in public_objects.members(kind)}
     for name, call in calls.items():
         try:
-            signature = inspect.signature(call)
+            signature = inspect.signature(call, annotation_format=Format.STRING)
         except TypeError, ValueError:
             continue
         yield from ((name, own.name, str(own.annotation)) for own in signature.parameters.values())
-    yield from (("Network.add", name, str(kind)) for name, kind in ActorOptions.__annotations__.items())
+    yield from (
+        ("Network.add", name, str(kind))
+        for name, kind in get_annotations(ActorOptions, format=Format.STRING).items()
+    )
 
 
 def test_no_time_is_only_a_number_and_no_choice_any_text() -> None:

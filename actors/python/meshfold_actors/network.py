@@ -233,8 +233,8 @@ class Network(Closing):
     def _from_spec(cls, spec: NetworkSpec, where: str, options: LoadOptions) -> Self:
         from meshfold_actors.files.loader import Loader
 
-        for option in options.keys() - LoadOptions.__annotations__.keys():
-            raise unknown("option", option, LoadOptions.__annotations__)
+        for option in options.keys() - LoadOptions.__optional_keys__:
+            raise unknown("option", option, sorted(LoadOptions.__optional_keys__))
         graph = options.get("graph") or Graph()
         effects = options.get("effects")
         net = cls(
@@ -708,8 +708,8 @@ class Network(Closing):
 
     def _use(self, actor: Addable, options: Mapping[str, Any]) -> Use:
         for option in options:
-            if option not in ActorOptions.__annotations__:
-                raise unknown("option", option, ActorOptions.__annotations__)
+            if option not in ActorOptions.__optional_keys__:
+                raise unknown("option", option, sorted(ActorOptions.__optional_keys__))
         given = {key: value for key, value in options.items() if value is not None}
         for option, kind in (("config", Mapping), ("types", Mapping), ("on", str), ("use", str)):
             if option in given:

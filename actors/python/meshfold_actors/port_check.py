@@ -7,6 +7,7 @@ import ast
 import difflib
 import dis
 import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator
 from types import FunctionType
 
@@ -101,5 +102,5 @@ def _is_set(cls: type, name: str) -> bool:
         if isinstance(attribute, FunctionType)
     )
     steps = (step for method in methods for step in dis.get_instructions(inspect.unwrap(method)))
-    annotated = any(name in inspect.get_annotations(base) for base in cls.__mro__)
+    annotated = any(name in get_annotations(base, format=Format.FORWARDREF) for base in cls.__mro__)
     return annotated or any((step.opname, step.argval) == ("STORE_ATTR", name) for step in steps)

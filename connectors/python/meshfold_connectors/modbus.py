@@ -16,7 +16,7 @@ from pymodbus import FramerType
 from pymodbus.client import AsyncModbusSerialClient, AsyncModbusTcpClient, AsyncModbusTlsClient
 from pymodbus.client.base import ModbusBaseClient
 from pymodbus.exceptions import ModbusIOException
-from pymodbus.pdu import ModbusPDU
+from pymodbus.pdu import ModbusPdu
 
 from meshfold_connectors.allowed_path import PathSetting
 from meshfold_connectors.endpoint import Endpoint, Reach
@@ -266,7 +266,7 @@ class Modbus:
             return f"unit {block.unit} ignores this request; check the address, or set pause or registers_max"
         return f"unit {block.unit} does not respond"
 
-    async def _read_when_ready(self, block: Block) -> ModbusPDU | None:
+    async def _read_when_ready(self, block: Block) -> ModbusPdu | None:
         """Retry with longer pauses while the unit is busy, and keep the pause that helps."""
         before_s = self._pause_s
         longer = [pause_s for pause_s in BUSY_PAUSES_S if pause_s > before_s and block.unit not in self._busy]
@@ -278,7 +278,7 @@ class Modbus:
             self._pause_s = longer.pop(0)
         return response
 
-    async def _read_block(self, block: Block) -> ModbusPDU | None:
+    async def _read_block(self, block: Block) -> ModbusPdu | None:
         client = self._connected()
         read = {
             "holding": client.read_holding_registers,
@@ -293,7 +293,7 @@ class Modbus:
             raise ConnectionError(f"the connection to {self.reaches[0].target} has ended")
         return self._client
 
-    async def _request(self, send: Callable[[], Awaitable[ModbusPDU]]) -> ModbusPDU | None:
+    async def _request(self, send: Callable[[], Awaitable[ModbusPdu]]) -> ModbusPdu | None:
         """Send a request after the pause. Return None if the unit does not respond."""
         if self._pause_s:
             await asyncio.sleep(self._idle_since_s + self._pause_s - time.monotonic())
@@ -385,7 +385,7 @@ class Modbus:
             f"which unit {tag.unit} or write_functions excludes"
         )
 
-    async def _try_write(self, tag: Tag, code: int, send: Callable[..., Awaitable[ModbusPDU]]) -> bool:
+    async def _try_write(self, tag: Tag, code: int, send: Callable[..., Awaitable[ModbusPdu]]) -> bool:
         """Return False if nothing was written because the function code is not available."""
         if code not in self._write_functions or (tag.unit, code) in self._unsupported:
             return False
@@ -410,7 +410,7 @@ class Modbus:
         self._client = None
 
 
-def _words(block: Block, response: ModbusPDU) -> Sequence[int]:
+def _words(block: Block, response: ModbusPdu) -> Sequence[int]:
     """Return the registers or bits of a response. Raises `Rejected` if it lacks those of the block."""
     if response.isError():
         raise Rejected(_refusal(block.unit, response))
@@ -420,6 +420,6 @@ def _words(block: Block, response: ModbusPDU) -> Sequence[int]:
     return words
 
 
-def _refusal(unit: int, answer: ModbusPDU) -> str:
+def _refusal(unit: int, answer: ModbusPdu) -> str:
     code = answer.exception_code
     return f"unit {unit} responded with exception {code}: {_EXCEPTIONS.get(code, 'see its manual')}"

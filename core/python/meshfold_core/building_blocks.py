@@ -4,6 +4,7 @@ The catalog is generated from signatures and docstrings, so it always matches th
 """
 
 import inspect
+from annotationlib import Format
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -62,20 +63,24 @@ def _all() -> Iterator[PartInfo]:
     from meshfold_core.schema import Schema
 
     for name, method in _methods(Graph):
-        given = str(inspect.signature(method).return_annotation).partition("[")[0]
+        given = _returned(method).partition("[")[0]
         if given in _INSTALLERS:
             yield _part(f"graph.{name}", "graph", method)
     for name, method in _methods(Pipeline):
-        if str(inspect.signature(method).return_annotation).startswith(("Pipeline", "Operator")):
+        if _returned(method).startswith(("Pipeline", "Operator")):
             yield _part(f"pipe.{name}", "pipeline", method)
     for name, method in _methods(Schema):
-        if str(inspect.signature(method).return_annotation).startswith("Schema"):
+        if _returned(method).startswith("Schema"):
             yield _part(f"Schema.{name}", "schema", method)
     for group, module in (("sensors", sensors), ("stores", stores)):
         for name in module.__all__:
             made = getattr(module, name)
             if inspect.isclass(made) and not issubclass(made, BaseException):
                 yield _part(name, group, made)
+
+
+def _returned(method: Callable[..., Any]) -> str:
+    return str(inspect.signature(method, annotation_format=Format.STRING).return_annotation)
 
 
 def _methods(of: type) -> Iterator[tuple[str, Callable[..., Any]]]:
@@ -91,7 +96,7 @@ def _part(name: str, group: str, call: Callable[..., Any]) -> PartInfo:
     knobs: dict[str, str] = {}
     required: list[str] = []
     try:
-        signature = inspect.signature(call)
+        signature = inspect.signature(call, annotation_format=Format.STRING)
     except ValueError:
         signature = inspect.Signature()
     for parameter in signature.parameters.values():

@@ -40,7 +40,7 @@ FIRST_LEVEL: Final = 3
 #: The oldest level at which a node writes. Of earlier levels it reads only stored data, and no messages.
 RUNNING_LEVEL_MIN: Final = 4
 #: The newest format level that this release can read and write.
-NEWEST_LEVEL: Final[int] = 4
+NEWEST_LEVEL: Final[int] = 5
 
 #: Neither MessagePack nor UTF-8 ever starts with the byte 0xC1.
 _PREFIX: Final = b"\xc1L"

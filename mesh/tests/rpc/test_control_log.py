@@ -10,7 +10,7 @@ from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core.errors import GrantDenied, TooLarge, TransportTimeout, WiringError
 from meshfold.core.ports import Change
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import NOTHING, Call
 from meshfold_mesh.protocol.control_log import LOG_SUBMIT, LOG_USAGE, LogCommand, OwnerUsage, WatchLog
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold_mesh.rpc import control_log

@@ -18,7 +18,7 @@ from meshfold.core.errors import GrantDenied, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, STATEMENT_SEQ, EntryHeader
-from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.retirements import VOTERS_GROUP
 from meshfold_mesh.protocol.route_statements import (
     ROUTE_STATEMENT,

@@ -3,6 +3,7 @@
 import copy
 import inspect
 import os
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from datetime import timedelta
@@ -175,10 +176,10 @@ def _plain(given: Any, item: str, depth: int = 0) -> Any:
             )
 
 
-def _declared_types(config: type) -> dict[str, Any]:
+def _declared_types(config: type) -> dict[str, str]:
     """Return the annotations of a `Config` as they are written, including those that it inherits."""
     return {
         name: kind
         for base in reversed(config.__mro__)
-        for name, kind in inspect.get_annotations(base).items()
+        for name, kind in get_annotations(base, format=Format.STRING).items()
     }

@@ -4,6 +4,7 @@ import functools
 import inspect
 import json
 import operator
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Final, TypeAlias
 
@@ -85,7 +86,7 @@ def _config_class(define: Callable[..., object]) -> type[msgspec.Struct]:
     """Return the class with a field for each parameter of a function."""
     fields = [
         (own.name, own.annotation, msgspec.NODEFAULT if own.default is own.empty else own.default)
-        for own in inspect.signature(define).parameters.values()
+        for own in inspect.signature(define, annotation_format=Format.STRING).parameters.values()
     ]
     return msgspec.defstruct(
         "Config", fields, module=define.__module__, kw_only=True, rename=lambda name: name.removesuffix("_")

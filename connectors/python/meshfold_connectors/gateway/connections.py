@@ -9,6 +9,7 @@ Invariant: a file that names a connection sets none of them, and neither does a 
 import contextlib
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import UnionType
@@ -51,7 +52,8 @@ def parameter_kinds(connector_class: Any) -> dict[str, ParameterKind]:
 
     hints = get_type_hints(connector_class.__init__)
     return {
-        name: kind_of(members_of(hints.get(name))) for name in inspect.signature(connector_class).parameters
+        name: kind_of(members_of(hints.get(name)))
+        for name in inspect.signature(connector_class, annotation_format=Format.FORWARDREF).parameters
     }
 
 

@@ -8,6 +8,7 @@ import functools
 import inspect
 import operator
 import os
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
@@ -51,7 +52,7 @@ class ConnectorFactory:
         :raises MeshfoldError: any error of the connector or of `check_path`
         """
         self.files = []
-        parameters = inspect.signature(kind).parameters
+        parameters = inspect.signature(kind, annotation_format=Format.FORWARDREF).parameters
         for name in config:
             if name not in parameters:
                 raise unknown("setting", name, parameters)

@@ -63,9 +63,7 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
 async def cancel_and_wait(jobs: Iterable[asyncio.Task[Any]]) -> None:
     """Cancel tasks and return when all have ended. Their exceptions are left to their owner.
 
-    A single cancellation can get lost: before Python 3.12, `asyncio.wait_for` returns its result
-    instead if both happen at the same time, and some libraries catch CancelledError.
-    So each task is cancelled until it has ended.
+    Some libraries, such as nats-py, catch CancelledError. So each task is cancelled until it has ended.
 
     If the caller is cancelled meanwhile, it waits for the tasks for up to 2 s more,
     and then raises CancelledError.

@@ -1,6 +1,7 @@
 """Named aggregates and the fields of a `struct`: a dict, or the record type of the route that they go to."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, get_origin, is_typeddict
 
@@ -77,11 +78,13 @@ def _problem(kind: Any, names: Sequence[str]) -> str:
         known = required | kind.__optional_keys__
     else:
         try:
-            parameters = inspect.signature(get_origin(kind) or kind).parameters.values()
+            signature = inspect.signature(get_origin(kind) or kind, annotation_format=Format.FORWARDREF)
         except TypeError, ValueError:
             return "its values are not records"
         fields = [
-            field for field in parameters if field.kind in (field.POSITIONAL_OR_KEYWORD, field.KEYWORD_ONLY)
+            field
+            for field in signature.parameters.values()
+            if field.kind in (field.POSITIONAL_OR_KEYWORD, field.KEYWORD_ONLY)
         ]
         required = {field.name for field in fields if field.default is field.empty}
         known = {field.name for field in fields}

@@ -7,6 +7,7 @@ processing-time duration may also be a number of seconds.
 The methods for rates, keyed state, windows and joins are in `methods/`.
 """
 
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Unpack, cast, overload
 
@@ -37,15 +38,7 @@ from meshfold_core.operators.methods.state import StateMethods
 from meshfold_core.operators.methods.time_windows import TimeWindowMethods
 from meshfold_core.operators.named_aggregates import record_stages
 from meshfold_core.operators.operator import Installed, Operator, install
-from meshfold_core.operators.stage import (
-    EachKey,
-    End,
-    Port,
-    Stage,
-    Stateful,
-    computed,
-    key_limit,
-)
+from meshfold_core.operators.stage import EachKey, Port, Stage, Stateful, computed, key_limit
 from meshfold_core.operators.value_queue import ValueQueue
 from meshfold_core.operators.value_stream import ValueFeed, ValueStream
 from meshfold_native import RouteBase, refuse_coroutine
@@ -624,7 +617,7 @@ class Pipeline[T, End = Any](
 
     def _publish(self, finished: FinishedPipeline, options: ConsumerArguments) -> End:
         for option in options:
-            check_choice("option", option, tuple(ConsumerArguments.__annotations__))
+            check_choice("option", option, tuple(get_annotations(ConsumerArguments, format=Format.STRING)))
         if self._ends is not None:
             return cast("End", self._ends.publish(finished, options))
         if options:

@@ -9,6 +9,7 @@ import datetime
 import enum
 import functools
 import inspect
+from annotationlib import Format
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from decimal import Decimal
@@ -192,7 +193,7 @@ def _check_constructor(kind: Any) -> None:
     """Raise `TypeError` if a dataclass cannot be made from its fields alone, as when it has an `InitVar`."""
     arguments = {field.name: None for field in dataclasses.fields(kind) if field.init}
     try:
-        inspect.signature(kind).bind(**arguments)
+        inspect.signature(kind, annotation_format=Format.FORWARDREF).bind(**arguments)
     except TypeError as error:
         raise TypeError(f"a {kind.__qualname__} cannot be restored from its fields: {error}") from None
 

@@ -5,8 +5,8 @@ The set belongs to the process, like the imported modules in which a saved state
 """
 
 import contextlib
-import inspect
 import sys
+from annotationlib import Format, get_annotations
 from types import SimpleNamespace
 from typing import Any, Final, get_args, get_origin, get_type_hints
 from weakref import WeakSet
@@ -48,10 +48,8 @@ def _annotations(kind: type) -> list[Any]:
         if base.__module__ == "pydantic.main" and base.__name__ == "BaseModel":
             continue
         names = getattr(sys.modules.get(base.__module__), "__dict__", {})
-        # Since Python 3.14, reading the annotations can evaluate them.
-        with contextlib.suppress(NameError):
-            for field, annotation in inspect.get_annotations(base).items():
-                with contextlib.suppress(NameError, AttributeError, TypeError, SyntaxError):
-                    single: Any = SimpleNamespace(__annotations__={field: annotation})
-                    hints += get_type_hints(single, dict(vars(base)), names).values()
+        for field, annotation in get_annotations(base, format=Format.FORWARDREF).items():
+            with contextlib.suppress(NameError, AttributeError, TypeError, SyntaxError):
+                single: Any = SimpleNamespace(__annotations__={field: annotation})
+                hints += get_type_hints(single, dict(vars(base)), names).values()
     return hints

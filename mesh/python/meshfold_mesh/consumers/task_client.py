@@ -11,7 +11,7 @@ from meshfold_core.errors import ConfigError, MeshfoldError, NotLeader, Transpor
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.consumers import CONSUMER_LETTERS, ChangedDeadLetters, ChangeDeadLetters
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder

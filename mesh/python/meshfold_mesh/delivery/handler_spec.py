@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, get_args, get_origin
@@ -101,7 +102,7 @@ def _seconds(linger: Duration | None) -> float:
 def _takes_events(function: Callable[[Any], object], name: str) -> bool:
     """Return whether the parameter is annotated as an `Event`, or as a list of them."""
     try:
-        signature = inspect.signature(function)
+        signature = inspect.signature(function, annotation_format=Format.STRING)
     except TypeError, ValueError:
         return False
     try:

@@ -8,7 +8,7 @@ from meshfold_core.errors import TransportTimeout
 from meshfold_core.model.address import Address, escape_token
 from meshfold_mesh.member.enrolment.restart_state import RestartState
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.lineage import LocateRoute
 from meshfold_mesh.protocol.local_routes import LOCAL_LOCATE, LocalRoute
 from meshfold_mesh.rpc.requester import Requester

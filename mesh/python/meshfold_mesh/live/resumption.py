@@ -23,7 +23,7 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.live import OFFSETS, Offsets, OffsetsQuery
 from meshfold_mesh.protocol.paging import pages
 from meshfold_mesh.rpc.requester import Requester

@@ -14,7 +14,7 @@ from meshfold_mesh.member.context import Context
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.revisions import Revisions
 from meshfold_mesh.node.session import Session
-from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, Responses, ResponseT
+from meshfold_mesh.protocol.call import NOTHING, Call, Responses
 from meshfold_mesh.protocol.gateway_outline import GatewayOutline
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.store import DURABLE_STORE

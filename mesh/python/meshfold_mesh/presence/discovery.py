@@ -22,7 +22,7 @@ from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.presence.introductions import Introductions
 from meshfold_mesh.presence.member_subscriber import Membership, MemberSubscriber
 from meshfold_mesh.presence.saved_contacts import SavedContacts
-from meshfold_mesh.protocol.call import Call, RequestT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.consumers import CONSUMER_PRODUCER, FindProducer, ProducingTask
 from meshfold_mesh.protocol.contacts import CONTACTS, HEARTBEAT, ContactPage, FindContacts, FollowOwner
 from meshfold_mesh.protocol.discovery import ALIVE, FIND_MEMBER, FindMember, FoundMember, MemberChanges

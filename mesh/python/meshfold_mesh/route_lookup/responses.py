@@ -6,7 +6,7 @@ A result is incomplete if a node did not respond, so "not found" must not be rep
 from collections.abc import Iterable
 
 from meshfold_core.errors import ConfigError, MeshfoldError, TransportTimeout
-from meshfold_mesh.protocol.call import Responses, ResponseT
+from meshfold_mesh.protocol.call import Responses
 
 __all__ = ("not_found", "require_response")
 

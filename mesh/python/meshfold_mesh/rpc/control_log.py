@@ -20,7 +20,7 @@ from meshfold_core.errors import (
 from meshfold_core.model.arguments import check_size
 from meshfold_core.ports.control_log import Change, LogStatus, Versioned
 from meshfold_mesh.base.reply import Reply
-from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.control_log import (
     LOG_GET,
     LOG_SNAPSHOT,

@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 from meshfold_core.errors import ConfigError, NoQuorum, NotLeader, TransportTimeout
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route
-from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
+from meshfold_mesh.protocol.call import Call, Responses
 from meshfold_mesh.protocol.declarations import (
     DECLARATION_FIND,
     DECLARATION_LIST,

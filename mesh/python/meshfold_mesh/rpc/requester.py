@@ -30,7 +30,7 @@ from meshfold_mesh.member.introduced import IdentityEnvelope
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, encode
 from meshfold_mesh.rpc.response_checks import check_response
 from meshfold_security import Header, Identity

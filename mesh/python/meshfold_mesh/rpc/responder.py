@@ -16,7 +16,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.access import StoredObject
-from meshfold_mesh.protocol.call import Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.records import Query, ResponseMessage
 from meshfold_mesh.protocol.remote_errors import ErrorRecord
 from meshfold_mesh.rpc.access_checks import AccessChecks

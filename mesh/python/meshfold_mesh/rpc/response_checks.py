@@ -14,7 +14,6 @@ from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import Action
-from meshfold_mesh.protocol.call import ResponseT
 from meshfold_mesh.protocol.event_search import FoundEvent, FoundEvents
 from meshfold_mesh.protocol.lineage import Cause, check_depth
 from meshfold_mesh.protocol.local_routes import LocalRoute

@@ -15,7 +15,7 @@ from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.voter_list_sync import VoterListSync
-from meshfold_mesh.protocol.call import NOTHING, Call, RequestT, ResponseT
+from meshfold_mesh.protocol.call import NOTHING, Call
 from meshfold_mesh.protocol.credentials import CHALLENGE
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GroupName
 from meshfold_mesh.protocol.subjects import GROUP

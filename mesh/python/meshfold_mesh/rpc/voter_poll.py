@@ -6,7 +6,6 @@ from typing import Any, Final
 
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
-from meshfold_mesh.protocol.call import ResponseT
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_security import Identity
 

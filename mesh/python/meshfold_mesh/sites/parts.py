@@ -13,7 +13,7 @@ from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
+from meshfold_mesh.protocol.call import Call, Responses
 from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.rpc.responder import Responder

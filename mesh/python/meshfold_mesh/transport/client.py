@@ -182,12 +182,8 @@ class _Socket(TcpTransport):
     def close(self) -> None:
         """Close at once. Bytes that were not sent are lost."""
         self._is_closed = True
-        if self._io_writer is not None and not self._io_writer.is_closing():
-            self._io_writer.transport.abort()
-        elif self._bare_io_writer is not None:
-            # Python 3.11.2, which Debian 12 has, raises if a TLS transport is aborted after it
-            # was closed twice.
-            self._bare_io_writer.transport.abort()
+        if (writer := self._io_writer or self._bare_io_writer) is not None:
+            writer.transport.abort()
 
 
 class _WebSocket(WebSocketTransport):

@@ -20,7 +20,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.access import StoredObject
-from meshfold_mesh.protocol.call import NOTHING, Call, Empty, RequestT, ResponseT
+from meshfold_mesh.protocol.call import NOTHING, Call, Empty
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.subjects import GROUP, Subjects

@@ -25,7 +25,7 @@ from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.member.voter_list_sync import VoterListSync
-from meshfold_mesh.protocol.call import NOTHING, Call, Empty, ResponseT
+from meshfold_mesh.protocol.call import NOTHING, Call, Empty
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import (

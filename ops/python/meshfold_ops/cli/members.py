@@ -13,7 +13,7 @@ import typer
 
 from meshfold_core.errors import ConfigError, NoQuorum, TransportClosed, TransportTimeout
 from meshfold_mesh.base.files import as_config_error, read_named, read_named_text
-from meshfold_mesh.protocol.call import NOTHING, ResponseT
+from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.members import (
     INVITE_LIST,
     INVITE_PUT,

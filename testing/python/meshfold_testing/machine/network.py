@@ -111,6 +111,7 @@ class Network:
         accepted = _Socket(self, server.loop)
         client.peer = accepted
         accepted.peer = client
+        accepted.accepted_by = server
         server.loop.call_soon(lambda: accepted.open(server.new_protocol()))
         protocol = new_protocol()
         client.open(protocol)
@@ -138,6 +139,10 @@ class _Server(asyncio.AbstractServer):
     new_protocol: Callable[[], Any]
     address: _Address
 
+    def _clients(self) -> list[_Socket]:
+        sockets = self.loop.process.sockets
+        return [own for own in sockets if isinstance(own, _Socket) and own.accepted_by is self]
+
     @property
     def sockets(self) -> tuple[_Address]:
         return (self.address,)
@@ -151,6 +156,14 @@ class _Server(asyncio.AbstractServer):
     def close(self) -> None:
         if self.is_serving():
             del self.network.servers[self.address]
+
+    def close_clients(self) -> None:
+        for client in self._clients():
+            client.close()
+
+    def abort_clients(self) -> None:
+        for client in self._clients():
+            client.abort()
 
     async def start_serving(self) -> None:
         """It serves from the start."""
@@ -169,6 +182,7 @@ class _Socket(asyncio.Transport):
     """One end of a connection."""
 
     peer: _Socket
+    accepted_by: _Server | None = None
 
     def __init__(self, network: Network, loop: EventLoop) -> None:
         super().__init__()

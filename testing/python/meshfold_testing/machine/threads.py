@@ -229,12 +229,10 @@ def submit_to_pool[T](pool: Any, work: Callable[..., T], /, *arguments: Any, **o
 
 
 def _copy_of(pool: Any) -> ThreadPoolExecutor:
-    if hasattr(pool, "_initializer"):
-        initializer = (pool._initializer, pool._initargs)
-    else:  # since Python 3.14
-        context = pool._create_worker_context()
-        initializer = (context.initializer, context.initargs)
-    return ThreadPoolExecutor(pool._max_workers, pool._thread_name_prefix, *initializer)
+    context = pool._create_worker_context()
+    return ThreadPoolExecutor(
+        pool._max_workers, pool._thread_name_prefix, context.initializer, context.initargs
+    )
 
 
 def _takes_turns(pool: Any, caller: Process) -> bool:

@@ -4,10 +4,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from meshfold_core.model.route import Route
 from meshfold_core.operators.ends import PipelineEnds
-from meshfold_core.operators.stage import (
-    End,
-    Stage,
-)
+from meshfold_core.operators.stage import Stage
 
 if TYPE_CHECKING:
     from meshfold_core.operators.pipeline import Pipeline

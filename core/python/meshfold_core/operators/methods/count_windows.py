@@ -15,11 +15,7 @@ from meshfold_core.operators.engine_spec import (
 )
 from meshfold_core.operators.expressions import Aggregate, Choice, Ranking
 from meshfold_core.operators.methods.base import PipelineBase
-from meshfold_core.operators.stage import (
-    End,
-    Port,
-    Stage,
-)
+from meshfold_core.operators.stage import Port, Stage
 from meshfold_core.operators.windows import (
     Aggregates,
     CountOptions,

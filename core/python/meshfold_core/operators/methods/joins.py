@@ -24,12 +24,7 @@ from meshfold_core.operators.joins import (
     key_settings,
 )
 from meshfold_core.operators.methods.base import PipelineBase
-from meshfold_core.operators.stage import (
-    End,
-    Port,
-    Stage,
-    combined,
-)
+from meshfold_core.operators.stage import Port, Stage, combined
 
 if TYPE_CHECKING:
     from meshfold_core.operators.pipeline import Pipeline

@@ -9,12 +9,7 @@ from meshfold_core.operators.engine_spec import (
     expiring,
 )
 from meshfold_core.operators.methods.base import PipelineBase
-from meshfold_core.operators.stage import (
-    End,
-    Port,
-    Stage,
-    key_limit,
-)
+from meshfold_core.operators.stage import Port, Stage, key_limit
 
 if TYPE_CHECKING:
     from meshfold_core.operators.pipeline import Pipeline

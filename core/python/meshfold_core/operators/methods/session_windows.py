@@ -15,9 +15,6 @@ from meshfold_core.operators.engine_spec import (
 )
 from meshfold_core.operators.expressions import Aggregate, Choice, Expr, Ranking
 from meshfold_core.operators.methods.base import PipelineBase
-from meshfold_core.operators.stage import (
-    End,
-)
 from meshfold_core.operators.windows import (
     Aggregates,
     SessionOptions,

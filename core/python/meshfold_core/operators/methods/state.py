@@ -13,13 +13,7 @@ from meshfold_core.operators.engine_spec import (
 from meshfold_core.operators.expressions import Aggregate, Expr
 from meshfold_core.operators.key_state import KeyState, Process, scan_as_process
 from meshfold_core.operators.methods.base import PipelineBase
-from meshfold_core.operators.stage import (
-    End,
-    Scan,
-    Stage,
-    computed,
-    key_limit,
-)
+from meshfold_core.operators.stage import Scan, Stage, computed, key_limit
 
 if TYPE_CHECKING:
     from meshfold_core.operators.pipeline import Pipeline

@@ -16,10 +16,7 @@ from meshfold_core.operators.engine_spec import (
 )
 from meshfold_core.operators.expressions import Aggregate, Choice, Expr, Ranking
 from meshfold_core.operators.methods.base import PipelineBase
-from meshfold_core.operators.stage import (
-    End,
-    Stage,
-)
+from meshfold_core.operators.stage import Stage
 from meshfold_core.operators.windows import (
     Aggregates,
     CalendarOptions,

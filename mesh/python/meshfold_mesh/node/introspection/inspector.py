@@ -29,7 +29,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.attribution import attribute
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
 from meshfold_mesh.presence.discovery import Discovery
-from meshfold_mesh.protocol.call import Call, RequestT, Responses, ResponseT
+from meshfold_mesh.protocol.call import Call, Responses
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
 from meshfold_mesh.protocol.lineage import DEPTH_MAX, WHY, Cause, LineageQuery
 from meshfold_mesh.protocol.local_routes import LocalRoute
