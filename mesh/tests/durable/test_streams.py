@@ -161,12 +161,12 @@ async def test_a_route_moves_only_after_a_purge_and_its_unused_stream_is_deleted
     office.on(FLEET, name="seen")(lambda litres: seen.append(litres))
     await publish(truck, LITRES, [1])
     await publish(truck, NOTES, [1])
-    for rules in ("", RULES.replace("fleet", "other"), f'{RULES}\nother = ["truck/cab/>"]'):
+    for rules in ("[roles]", RULES.replace("fleet", "other"), f'{RULES}\nother = ["truck/cab/>"]'):
         with pytest.raises(CommandFailed, match="a stored route cannot move"):
             await mesh.apply(rules)
     await mesh.stop(truck)
     await mesh.command(f"route purge {LITRES.text} --yes")
-    await mesh.apply("")
+    await mesh.apply("[roles]")
     await publish(await mesh.start("truck"), LITRES, [2])
     await mesh.advance("15s")
     assert (seen, list(streams_of(mesh)), (await office.history(LITRES)).values) == ([1, 2], ["default"], [2])

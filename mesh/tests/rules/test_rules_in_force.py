@@ -358,3 +358,17 @@ async def test_retiring_a_node_ends_its_lease_and_names_the_token_that_is_still_
     assert retired.count("--withdraw") == 1
     assert f"meshfold node invite --withdraw {token[:16]}" in retired
     assert (await mesh.command("control leader desk --json", check=False)).json["leader"] is None
+
+
+async def test_an_empty_file_removes_no_role_but_the_export_of_no_rules_does(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    file = tmp_path / "next.toml"
+    for command, text in (("plan", ""), ("apply", ""), ("apply", "\n# a comment\n")):
+        file.write_text(text)
+        refused = await mesh.command(f"rules {command} {file}", check=False)
+        assert refused.code == 2 and "is empty" in refused.err
+    assert (await mesh.command("rules export")).out == RULES
+    await mesh.apply((await mesh.command("rules export --revision 0")).out)
+    assert (await mesh.command("rules export")).out == "[roles]\n"

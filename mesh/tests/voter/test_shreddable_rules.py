@@ -65,7 +65,7 @@ async def test_a_route_stays_shreddable_and_its_earlier_events_stay_readable(
     await engine.publish(CREW, "before", until="broker")
     assert "becomes shreddable permanently" in (await mesh.apply(rules_for(CREW))).out
     with pytest.raises(CommandFailed, match='add "engine/crew/names"'):
-        await mesh.apply("")
+        await mesh.apply("[roles]")
     await engine.publish(CREW, "shredded", until="broker")
     await mesh.command(f"key shred {CREW.text} 1", check=False)
     await mesh.advance(15)

@@ -192,8 +192,8 @@ async def test_the_rules_follow_the_values_and_wrong_ones_change_nothing(
         assert await asyncio.to_thread(release, RULES) == (True, RULES)
         assert await asyncio.to_thread(release, RULES.replace("publishes", "publish")) == (False, RULES)
         assert "the value `rules` is not in force" in caplog.text and ":2" in caplog.text
-        assert await asyncio.to_thread(release, "") == (True, "")
-    assert secrets["mesh"] == {}
+        assert await asyncio.to_thread(release, "") == (True, RULES)
+        assert await asyncio.to_thread(release, "[roles]") == (True, "[roles]")
 
 
 async def test_a_worker_joins_once_and_starts_again_if_its_token_was_replaced(tmp_path: Path) -> None:

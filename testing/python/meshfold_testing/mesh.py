@@ -136,7 +136,7 @@ class SimulatedMesh:
         programs = [self._programs["broker"], *map(self._add_node, voters)]
         await self._start(programs, settle_s=0)
         if rules is not None:
-            await self.apply(rules)
+            await self.apply(rules or "[roles]")
 
     @property
     def _home(self) -> Path:

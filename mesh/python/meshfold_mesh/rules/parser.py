@@ -25,7 +25,7 @@ from meshfold_mesh.rules.streams import parse_streams
 from meshfold_mesh.rules.verbs import VERBS
 from meshfold_security.policy_record import RaisedBudget
 
-__all__ = ("RULES_BYTES_MAX", "parse_rules")
+__all__ = ("RULES_BYTES_MAX", "is_blank", "parse_rules")
 
 
 RULES_BYTES_MAX: Final = 64 * 1024
@@ -69,6 +69,11 @@ def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
         line = located[1] if located else text.rstrip().count("\n") + 1
         raise ConfigError(f"{source}:{line}: this is not TOML: {error}", item=source) from None
     return _Parser(text, source).rules(document)
+
+
+def is_blank(text: str) -> bool:
+    """Return whether valid rules have nothing but comments and white space."""
+    return not tomllib.loads(text)
 
 
 class _Parser(Document):

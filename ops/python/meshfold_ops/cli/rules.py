@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec import structs
 
+from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.durations import parse_duration
 from meshfold_mesh.base.files import as_config_error, read_named_text
 from meshfold_mesh.protocol.rules import (
@@ -42,9 +43,14 @@ def _read(path: Path) -> RulesText:
     """Read and validate the files locally, so that errors are reported without a running mesh."""
     from meshfold_actors.files.syntax import parse, syntax_of
     from meshfold_mesh.rules.gateways import FILES_BYTES_MAX
-    from meshfold_mesh.rules.parser import RULES_BYTES_MAX, parse_rules
+    from meshfold_mesh.rules.parser import RULES_BYTES_MAX, is_blank, parse_rules
 
     rules = parse_rules(read_named_text(path, RULES_BYTES_MAX, "FILE"), str(path))
+    if is_blank(rules.text):
+        # A failed `rules export > rules.toml` leaves such a file.
+        raise ConfigError(
+            f"{path} is empty", fix="to remove all roles and links, write the line [roles]", item=str(path)
+        )
     files = {
         name: read_named_text(path.parent / name, FILES_BYTES_MAX, "gateway") for name in rules.gateway_paths
     }
@@ -150,9 +156,11 @@ def export(
 
     Example: meshfold rules export
     """
-    from meshfold_mesh.rules.parser import parse_rules
+    from meshfold_mesh.rules.parser import is_blank, parse_rules
 
     rules = call.run(lambda node: node.admin.query(RULES_EXPORT, RulesQuery(revision)))
+    if is_blank(rules.text):
+        rules = structs.replace(rules, text=f"[roles]\n{rules.text}")
     if to is None:
         call.emit(rules, lambda rules: rules.text.splitlines())
         if rules.files:

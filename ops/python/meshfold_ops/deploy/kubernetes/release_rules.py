@@ -2,7 +2,6 @@
 
 import tempfile
 from pathlib import Path
-from typing import Final
 
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.base.files import as_config_error
@@ -11,10 +10,6 @@ from meshfold_mesh.protocol.rules import RulesPlan
 from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
 
 __all__ = ("apply_rules",)
-
-#: This entry of the release's Secret records that the current rules may come from the chart's values.
-#: Removing the value then removes the rules too.
-FROM_VALUES: Final = "rules-from-values"
 
 
 class _GatewayOutcome(Record, frozen=True):
@@ -30,16 +25,12 @@ class _PlanOutput(RulesPlan, frozen=True, kw_only=True):
 def apply_rules(pod: VoterPod) -> bool:
     """Apply the rules of the release if they differ from the current rules.
 
-    If the release has never had rules, the operator manages them and nothing is changed.
+    If the release has no rules, the operator manages them and nothing is changed.
 
     :returns: False if they were rejected, which is logged.
         The previous rules then remain in effect, and the controller continues
-    :raises ConfigError: if the Kubernetes API fails
     """
-    text = pod.plan.rules
-    if text:
-        pod.publish({FROM_VALUES: "yes"})
-    elif FROM_VALUES not in pod.entries:
+    if not pod.plan.rules:
         return True
     try:
         with as_config_error("write the rules"), tempfile.TemporaryDirectory() as folder:
@@ -47,8 +38,6 @@ def apply_rules(pod: VoterPod) -> bool:
     except ConfigError as error:
         log.error("the value `rules` is not in force: %s", error)
         return False
-    if not text:
-        pod.delete(FROM_VALUES)
     return True
 
 
