@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -369,6 +370,30 @@ class Before:
 @dataclass
 class After(Before):
     parts: list[int]
+
+
+async def test_an_event_that_is_written_again_fills_a_new_column_unless_updates_are_denied(
+    peer: Table,
+) -> None:
+    await peer.start()
+    at = datetime(2030, 1, 31, tzinfo=UTC)
+    records = route("hub/line/records", After)
+    events = events_of(records, After(1, at, "new", [3]))
+
+    async def write_again(url: str) -> list[tuple[object, ...]]:
+        sink = Postgres(url, table="numbers")
+        async with opened(sink, records):
+            await sink.write([*events, *events], b"1")
+        return await peer.query("SELECT count, parts FROM numbers")
+
+    await write_again(peer.url)
+    await peer.query("ALTER TABLE numbers DROP COLUMN parts")
+    assert await write_again(peer.url) == [(1, "[3]")]
+    await peer.query("UPDATE numbers SET parts = NULL")
+    await peer.query("CREATE ROLE appender LOGIN")
+    await peer.query("GRANT SELECT, INSERT ON numbers TO appender")
+    await peer.query("GRANT ALL ON meshfold_offsets TO appender")
+    assert await write_again(re.sub(r"//[^@]*@", "//appender@", peer.url)) == [(1, None)]
 
 
 async def test_fields_become_columns_also_in_the_next_version(peer: Table) -> None:

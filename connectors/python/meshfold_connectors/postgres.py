@@ -64,6 +64,9 @@ class Postgres:
     creates the table if necessary, adds columns for new fields, and widens integer columns. If you create the
     table yourself, it needs a unique index on `(time, event_id)`.
 
+    A rewind of the sink updates the rows that differ from their events, which fills the columns of new
+    fields. It leaves them alone if the database allows the sink no `UPDATE` of the table.
+
     With the first result of a window, the sink adds the columns `result_id` and `provisional`. Each result
     has one row: an update replaces the provisional row atomically, and only a rewind replaces a final row.
     When a rewind has ended, the sink deletes the superseded rows and inserts the recomputed ones in one
@@ -173,8 +176,19 @@ class Postgres:
         await self._migrate(columns)
         self._columns = columns
         self._has_results = with_results
-        self._insert = self._statement(columns)
-        self._insert_with_piece = self._statement(columns, *PIECE_CLAUSES)
+        on_conflict = await self._conflict_action()
+        self._insert = self._statement(columns, on_conflict)
+        self._insert_with_piece = self._statement(columns, on_conflict, *PIECE_CLAUSES)
+
+    async def _conflict_action(self) -> str:
+        """Return what happens to a row that is written again. An append-only table keeps it as it is."""
+        layout = self._layout
+        identifying = layout.time, layout.device, layout.key, self._id
+        names = [quoted(name) for name in self._columns if name not in identifying]
+        stored, new = (", ".join(f"{row}.{name}" for name in names) for row in ("stored", "excluded"))
+        # Rows are compared as text, because some types have no equality.
+        update = f"UPDATE SET ({', '.join(names)}) = ROW({new}) WHERE ROW({stored})::text <> ROW({new})::text"
+        return update if names and await self._trial_insert("[]", update) is None else "NOTHING"
 
     async def _migrate(self, columns: dict[str, str], rows: Sequence[dict[str, Any]] = ()) -> bool:
         """See `Table.migrate`. Its locks would block all readers until the end of an open transaction."""
@@ -233,16 +247,16 @@ class Postgres:
             server_settings={"application_name": setup.client},
         )
 
-    async def _trial_insert(self, document: str) -> Exception | None:
+    async def _trial_insert(self, document: str, on_conflict: str = "NOTHING") -> Exception | None:
         """Insert a JSON array of rows, and roll back. Return the database's objection, if any."""
         names = ", ".join(map(quoted, self._columns))
         try:
             async with self._rolled_back():
                 await self._connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
                 await self._connection.execute(
-                    f"INSERT INTO {self._table} ({names})"
+                    f"INSERT INTO {self._table} AS stored ({names})"
                     f" SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $1::json)"
-                    f" ON CONFLICT ({self._row_key}) DO NOTHING",
+                    f" ON CONFLICT ({self._row_key}) DO {on_conflict}",
                     document,
                 )
         except asyncpg.PostgresError as error:
@@ -300,7 +314,9 @@ class Postgres:
                 return True
         return False
 
-    def _statement(self, columns: dict[str, str], condition: str = "", writes: str = "") -> str:
+    def _statement(
+        self, columns: dict[str, str], on_conflict: str, condition: str = "", writes: str = ""
+    ) -> str:
         """Return the insert as a single statement, and therefore a single transaction.
 
         The statement returns true if the last written row still exists. Otherwise it writes nothing.
@@ -312,10 +328,10 @@ class Postgres:
                     OR EXISTS (SELECT FROM {self._table} WHERE ({self._row_key}) = ($8, $9)))
                     {condition.format(offsets=self._offsets)} AS yes
             ), inserted AS (
-                INSERT INTO {self._table} ({names})
+                INSERT INTO {self._table} AS stored ({names})
                 SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $7::json)
                 WHERE (SELECT yes FROM intact)
-                ON CONFLICT ({self._row_key}) DO NOTHING
+                ON CONFLICT ({self._row_key}) DO {on_conflict}
             ){writes.format(offsets=self._offsets)}
             INSERT INTO {self._offsets} SELECT $1, $2, $3, $4, $5, $6 WHERE (SELECT yes FROM intact)
             ON CONFLICT (into_table, sink, route) DO UPDATE SET sink_offset = $4, last_time = $5,
@@ -461,9 +477,12 @@ class Postgres:
         """Insert events if the row `before` still exists. Return the row that was written last."""
         columns = self._columns_of(events)
         last_row = (columns[self._layout.time][-1], columns[self._id][-1]) if events else before
-        document = msgspec.json.encode(
-            list(map(_row_type(*columns), *columns.values(), strict=True))
-        ).decode()
+        rows = list(map(_row_type(*columns), *columns.values(), strict=True))
+        if len(set(columns[self._id])) < len(rows):
+            # One statement cannot update a row that it has inserted.
+            keys = zip(columns[self._layout.time], columns[self._id], strict=True)
+            rows = list(dict(zip(keys, rows, strict=True)).values())
+        document = msgspec.json.encode(rows).decode()
         is_written = await self._connection.fetchval(
             self._insert_with_piece if offset.piece else self._insert,
             *self._owner,
