@@ -11,7 +11,7 @@ config:
     authorization: {timeout: 40}
   jetstream:
     enabled: true
-    merge: {sync_interval: 1s}
+    merge: {sync_interval: always}
   cluster:
     enabled: true
     replicas: 3

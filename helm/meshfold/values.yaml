@@ -113,8 +113,8 @@ nats:
     pullSecrets: []
   # -- Size of each server's volume, for durable routes. The other settings of the volume are those of the voters.
   storageSize: 8Gi
-  # -- How often a server syncs durable routes to disk: a duration, or `always`, which syncs before each acknowledgement. Empty: `always` for a single server, and `1s` for three, which replicate each event.
-  syncInterval: ""
+  # -- How often a server syncs durable routes to disk: a duration, or `always`, which syncs before each acknowledgement.
+  syncInterval: always
   # -- Resource requests and limits of each server.
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 1Gi}}
   # -- Additional lines of the servers' configuration.

@@ -53,7 +53,7 @@ def running(mode: str, folder: Path, secrets: Secrets) -> Iterator[PlainServer]:
     mount(secrets["tls"], folder)
     config = Chart().render(BUNDLED)["ConfigMap", "demo-meshfold-nats"]["data"][f"{mode}.conf"]
     assert LIMITS_CONFIG in config
-    assert f'sync_interval: "{"always" if mode == "single" else "1s"}"' in config
+    assert 'sync_interval: "always"' in config
     for pattern, replacement in {
         "listen: 4222": "",
         r"\$POD_NAME": POD,

@@ -157,7 +157,7 @@ max_payload: 1048576
 authorization { timeout: 40 }
 lame_duck_grace_period: 10s
 lame_duck_duration: 30s
-jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ $nats.syncInterval | default (ternary "1s" "always" $clustered) | quote }} }
+jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ $nats.syncInterval | default "always" | quote }} }
 include accounts.conf
 {{- if $nats.tls.enabled }}
 tls { {{ $certificate }} }

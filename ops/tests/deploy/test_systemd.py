@@ -24,6 +24,7 @@ def test_a_server_is_named_after_its_address_and_never_renamed(tmp_path: Path) -
 
     def name_among(*hosts: str) -> str:
         config = cluster_config(accounts, ",".join(f"nats://{host}:4222" for host in hosts))
+        assert config is None or "sync_interval: always" in config
         return server_name(config or "", tmp_path)
 
     assert name_among("203.0.113.71", "127.0.0.1", "[2001:db8::71]") == "127.0.0.1"

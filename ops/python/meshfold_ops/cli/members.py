@@ -161,7 +161,7 @@ def init(
         typer.Option(
             "--sync-interval",
             help="how often a NATS server syncs stored events to disk: always, or a duration; default:"
-            " always, or 1s in a cluster",
+            " always",
         ),
     ] = None,
     as_json: AsJson = False,
@@ -202,7 +202,7 @@ def init(
         grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
     with as_config_error("write the configuration of the servers"):
-        cluster_config = write_cluster_config(created, sync_interval)
+        cluster_config = write_cluster_config(created, sync_interval or "always")
     _show_new_mesh(created, cluster_config, server_config, is_open=is_open, as_json=as_json)
     if recovery.exists() and not as_json:
         say(f"move the recovery key {recovery} off this machine: only it can replace a stolen root key")

@@ -129,7 +129,7 @@ def assess_store(server: Mapping[str, object], state: StoreState) -> tuple[str, 
         parts.append(
             f"sync_interval {sync_s:g}s: a power failure loses up to that much, which outboxes refill"
         )
-        fixes += ["set sync_interval to 1s or always"] if sync_s > SYNC_S_MAX else []
+        fixes += ["set sync_interval to always"] if sync_s > SYNC_S_MAX else []
     else:
         parts.append(
             "strict and sync_interval are unknown without --monitor: by default,"

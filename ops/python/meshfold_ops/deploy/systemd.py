@@ -17,7 +17,7 @@ from meshfold_mesh.member.config.settings import GATEWAY_SUFFIXES, load_allow_se
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.init_mesh import NATS_PORT, NewMesh
 from meshfold_mesh.transport.broker import BrokerAccounts, find_server
-from meshfold_mesh.transport.broker.server import LIMITS_CONFIG, sync_setting
+from meshfold_mesh.transport.broker.server import LIMITS_CONFIG, SYNC_ALWAYS, sync_setting
 from meshfold_mesh.transport.server_order import is_own_address
 
 __all__ = (
@@ -299,12 +299,12 @@ def nats_unit(config: str, name: str) -> Unit:
     return Unit(NATS_UNIT, NATS_UNIT, text, {path: own_store.encode()})
 
 
-def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str | None = None) -> str | None:
+def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str = SYNC_ALWAYS) -> str | None:
     """Return one configuration for all servers in `urls`, with a new password for their cluster routes.
 
     Return None if there is only one server, or if their ports differ.
 
-    :param sync_interval: see `sync_setting`. None is one second, because the other servers have a copy
+    :param sync_interval: see `sync_setting`
     """
     servers = [urlsplit(url) for url in urls.split(",")]
     port, *other_ports = {server.port or NATS_PORT for server in servers}
@@ -315,14 +315,14 @@ def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str | Non
     routes = json.dumps([f"nats://route:{password}@{host}:{CLUSTER_PORT}" for host in hosts])
     return (
         f"port: {port}\n{LIMITS_CONFIG}"
-        f'lame_duck_duration: "30s"\njetstream {{ {sync_setting(sync_interval or "1s")} }}\n'
+        f'lame_duck_duration: "30s"\njetstream {{ {sync_setting(sync_interval)} }}\n'
         f"{_SERVERS}{' '.join(str(server.hostname) for server in servers)}\n"
         f"cluster {{\n{CLUSTER_OPTIONS}  port: {CLUSTER_PORT}\n"
         f'  authorization {{ user: route, password: "{password}" }}\n  routes: {routes}\n}}\n'
     ) + accounts.config()
 
 
-def write_cluster_config(created: NewMesh, sync_interval: str | None = None) -> Path | None:
+def write_cluster_config(created: NewMesh, sync_interval: str = SYNC_ALWAYS) -> Path | None:
     """Write the cluster configuration to the directory of each voter, and return the path of the first copy.
 
     An existing configuration is kept, with its password. Return None if `cluster_config` does.
