@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from asyncua import ua
 from asyncua.server.server import Server
 
 from connectors.tests.support.direct import opened, read_until
@@ -68,8 +69,12 @@ async def serving() -> AsyncGenerator[tuple[Any, str]]:
 async def add_machine(server: Any, uri: str, load: float) -> Any:
     """Add a namespace with a folder and a variable. Number 2267 is also a variable of namespace 0."""
     index = await server.register_namespace(uri)
-    folder = await server.nodes.objects.add_folder(f"ns={index};i=1", f"{index}:Machine")
-    variable = await folder.add_variable(f"ns={index};i=2267", f"{index}:Load", load)
+    folder = await server.nodes.objects.add_folder_with_id(
+        ua.NodeId(1, index), ua.QualifiedName("Machine", index)
+    )
+    variable = await folder.add_variable_with_id(
+        ua.NodeId(2267, index), ua.QualifiedName("Load", index), ua.Variant.double(load)
+    )
     await variable.set_writable()
     return variable
 

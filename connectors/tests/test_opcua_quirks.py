@@ -25,30 +25,33 @@ class Plc:
         self._server, self._url = server, url
 
     async def add(self, name: str, value: Any, kind: Any = None) -> Any:
-        return await self._server.nodes.objects.add_variable(
-            f"ns=1;s={name}", f"1:{name}", value, datatype=kind and kind.nodeid
+        variant = value if isinstance(value, ua.Variant) else ua.Variant.from_python(value)
+        return await self._server.nodes.objects.add_variable_with_id(
+            ua.NodeId(name, 1), ua.QualifiedName(name, 1), variant, datatype=kind and kind.nodeid
         )
 
     async def structures(self) -> None:
-        field, built_in = types.new_struct_field, ua.VariantType
+        field, built_in = types.new_struct_field, ua.NodeIds
         mode = await types.new_enum(self._server, 1, "Mode", ["Off", "Auto"])
         self._point, _ = await types.new_struct(
             self._server, 1, "Point", [field("x", built_in.Int16), field("y", built_in.Int16)]
         )
         fields = [
-            field("mode", mode),
+            field("mode", mode.nodeid),
             field("note", built_in.String, optional=True),
             field("celsius", built_in.Double, optional=True),
-            field("path", self._point, array=True),
+            field("path", self._point.nodeid, array=True),
         ]
         door, _ = await types.new_struct(self._server, 1, "Door", fields)
         encoding = (await door.read_data_type_definition()).DefaultEncodingId
         body = struct.pack("<Iidihh", 0b10, 1, 37.25, 1, 3, 4)
         for name, data in (("door", body), ("short", body[:-1]), ("long", body + b"\0")):
-            await self.add(name, ua.Variant(ua.ExtensionObject(encoding, Body=data)), door)
-        await self.add("opaque", ua.Variant(ua.ExtensionObject(ua.NodeId(99_999, 1), Body=body)), door)
-        await self.add("mode", ua.Variant(1, built_in.Int32), mode)
-        await self.add("no_mode", ua.Variant(7, built_in.Int32), mode)
+            await self.add(name, ua.Variant.from_python(ua.ExtensionObject(encoding, Body=data)), door)
+        await self.add(
+            "opaque", ua.Variant.from_python(ua.ExtensionObject(ua.NodeId(99_999, 1), Body=body)), door
+        )
+        await self.add("mode", ua.Variant.int32(1), mode)
+        await self.add("no_mode", ua.Variant.int32(7), mode)
 
     async def new_program(self) -> None:
         """The same type id gets another layout."""
@@ -64,14 +67,17 @@ class Plc:
 
     async def nested_variables(self) -> None:
         motor = await self.add("motor", 1.5)
-        await motor.add_property("ns=1;s=serial", "1:serial", "A7")
-        await motor.add_property("ns=1;s=limits", "0:EURange", ua.Range(0.0, 1.0))
+        await motor.add_property(1, "serial", "A7")
+        limits = ua.Variant.from_python(ua.Range(0.0, 1.0))
+        await motor.add_property_with_id(ua.NodeId("limits", 1), ua.QualifiedName("EURange", 0), limits)
         for number in (1, 2):
-            await motor.add_variable(f"ns=1;s=p{number}", "1:phase", number)
+            await motor.add_variable_with_id(
+                ua.NodeId(f"p{number}", 1), ua.QualifiedName("phase", 1), ua.Variant.int64(number)
+            )
 
     async def reset_clock(self) -> None:
         source, server = (datetime(year, 1, 1, tzinfo=UTC) for year in (2000, 2001))
-        sample = ua.DataValue(ua.Variant(7.5), SourceTimestamp=source, ServerTimestamp=server)
+        sample = ua.DataValue(ua.Variant.double(7.5), SourceTimestamp=source, ServerTimestamp=server)
         await self._server.write_attribute_value((await self.add("old", 0.0)).nodeid, sample)
 
     async def read(self, schema: Any, count: int, **options: Any) -> dict[str | None, Any]:

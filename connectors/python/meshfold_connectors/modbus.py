@@ -16,7 +16,7 @@ from pymodbus import FramerType
 from pymodbus.client import AsyncModbusSerialClient, AsyncModbusTcpClient, AsyncModbusTlsClient
 from pymodbus.client.base import ModbusBaseClient
 from pymodbus.exceptions import ModbusIOException
-from pymodbus.pdu import ModbusPdu
+from pymodbus.pdu import ModbusPdu, PDUexception
 
 from meshfold_connectors.allowed_path import PathSetting
 from meshfold_connectors.endpoint import Endpoint, Reach
@@ -244,7 +244,7 @@ class Modbus:
                 return block.bad(self._record_timeout(block))
         self._silent.pop(block.unit, None)
         self._responsive.add(block.unit)
-        if response.exception_code in _TOO_LARGE and len(block.tags) > 1:
+        if _exception_code(response) in _TOO_LARGE and len(block.tags) > 1:
             index = self._blocks.index(block)
             self._blocks[index : index + 1] = halves = block.halves()
             return [reading for half in halves for reading in await self._poll(half)]
@@ -270,7 +270,7 @@ class Modbus:
         """Retry with longer pauses while the unit is busy, and keep the pause that helps."""
         before_s = self._pause_s
         longer = [pause_s for pause_s in BUSY_PAUSES_S if pause_s > before_s and block.unit not in self._busy]
-        while (response := await self._read_block(block)) is not None and response.exception_code == _BUSY:
+        while (response := await self._read_block(block)) is not None and _exception_code(response) == _BUSY:
             if not longer:
                 self._pause_s = before_s
                 self._busy.add(block.unit)
@@ -390,11 +390,11 @@ class Modbus:
         if code not in self._write_functions or (tag.unit, code) in self._unsupported:
             return False
         response = await self._request(partial(send, device_id=tag.unit))
-        if response is None or (response.isError() and response.exception_code not in _NOT_WRITTEN):
+        if response is None or (response.isError() and _exception_code(response) not in _NOT_WRITTEN):
             raise TimeoutError(
                 f"unit {tag.unit} has not confirmed the setpoint {tag.key} (function code {code})"
             )
-        if response.exception_code == _ILLEGAL_FUNCTION:
+        if _exception_code(response) == _ILLEGAL_FUNCTION:
             self._unsupported.add((tag.unit, code))
         elif response.isError():
             raise Rejected(_refusal(tag.unit, response))
@@ -420,6 +420,11 @@ def _words(block: Block, response: ModbusPdu) -> Sequence[int]:
     return words
 
 
+def _exception_code(response: ModbusPdu) -> int:
+    """Return 0 for a response that is no exception."""
+    return response.exception_code if isinstance(response, PDUexception) else 0
+
+
 def _refusal(unit: int, answer: ModbusPdu) -> str:
-    code = answer.exception_code
+    code = _exception_code(answer)
     return f"unit {unit} responded with exception {code}: {_EXCEPTIONS.get(code, 'see its manual')}"

@@ -18,7 +18,6 @@ from asyncua.client.client import Client
 from asyncua.crypto.security_policies import SecurityPolicyBasic256Sha256
 from asyncua.crypto.uacrypto import CertProperties
 from asyncua.ua.attribute_ids import AttributeIds
-from asyncua.ua.object_ids import ObjectIds
 from cryptography import x509
 
 from meshfold_connectors.allowed_path import AllowedPath
@@ -162,7 +161,7 @@ class OpcUa:
         self._missing = await self._browsed() | self._named
         self._subscription = await client.create_subscription(self._every_s * 1000, self)
         await self._subscription.subscribe_data_change(
-            client.get_node(ObjectIds.Server_ServerStatus_CurrentTime), sampling_interval=1000
+            client.get_node(ua.NodeIds.Server_ServerStatus_CurrentTime), sampling_interval=1000
         )
         await self._subscribe()
         self._heard_s = time.monotonic()
@@ -202,15 +201,17 @@ class OpcUa:
             nodes = all_nodes[first : first + REQUEST_MAX]
             for node in nodes:
                 self._keys[node] = list(dict.fromkeys([*self._keys.get(node, ()), *wanted[node]]))
-            results = await self._subscription.subscribe_data_change(
+            results = await self._subscription.subscribe_data_change_many(
                 list(map(self._client.get_node, nodes)),
                 queuesize=QUEUE_SIZE,
                 sampling_interval=self._every_s * 1000,
             )
             for node, result in zip(nodes, results, strict=True):
                 for key in wanted[node]:
-                    if isinstance(result, ua.StatusCode):
-                        self._buffer.put(Reading(key=key, quality="bad", reason=result.name))
+                    if isinstance(result, ua.UaStatusCodeError):
+                        self._buffer.put(
+                            Reading(key=key, quality="bad", reason=ua.StatusCode(result.code).name)
+                        )
                     else:
                         del self._missing[key]
 

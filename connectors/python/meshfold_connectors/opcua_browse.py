@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from asyncua import ua
-from asyncua.ua.object_ids import ObjectIds
 
 from meshfold_connectors.opcua_ids import NodeName
 from meshfold_core.errors import ConfigError
@@ -15,7 +14,7 @@ __all__ = ("browse_variables",)
 BROWSED_MAX: Final = 20_000
 REQUEST_MAX: Final = 100
 #: The server's description of itself.
-_EXCLUDED: Final = (ObjectIds.Server, ObjectIds.TypesFolder, ObjectIds.ViewsFolder)
+_EXCLUDED: Final = (ua.NodeIds.Server, ua.NodeIds.TypesFolder, ua.NodeIds.ViewsFolder)
 
 
 async def browse_variables(client: Any, root: Any, namespaces: Sequence[str]) -> dict[str, NodeName]:
@@ -25,7 +24,7 @@ async def browse_variables(client: Any, root: Any, namespaces: Sequence[str]) ->
     """
     variables: dict[str, dict[Any, NodeName]] = {}
     waiting = [("", root)]
-    visited = {root, *map(ua.NodeId, _EXCLUDED)}
+    visited = {root, *_EXCLUDED}
     while waiting:
         parents, waiting = waiting[:REQUEST_MAX], waiting[REQUEST_MAX:]
         results = await _children(client, [node for _, node in parents])
@@ -54,9 +53,7 @@ async def browse_variables(client: Any, root: Any, namespaces: Sequence[str]) ->
 
 def _is_data(child: Any) -> bool:
     """Exclude methods, types, and the standard's properties, such as units and ranges."""
-    is_metadata = (
-        child.ReferenceTypeId == ua.NodeId(ObjectIds.HasProperty) and not child.BrowseName.NamespaceIndex
-    )
+    is_metadata = child.ReferenceTypeId == ua.NodeIds.HasProperty and not child.BrowseName.NamespaceIndex
     return child.NodeClass in (ua.NodeClass.Object, ua.NodeClass.Variable) and not is_metadata
 
 
@@ -68,7 +65,7 @@ async def _children(client: Any, nodes: Sequence[Any]) -> list[list[Any]]:
         ua.BrowseDescription(
             node,
             ua.BrowseDirection.Forward,
-            ua.NodeId(ObjectIds.HierarchicalReferences),
+            ua.NodeIds.HierarchicalReferences,
             True,
             0,
             ua.BrowseResultMask.All,

@@ -17,7 +17,6 @@ from asyncua import ua
 from asyncua.common.utils import Buffer
 from asyncua.ua import ua_binary
 from asyncua.ua.attribute_ids import AttributeIds
-from asyncua.ua.object_ids import ObjectIds
 
 __all__ = ("ServerTypes",)
 
@@ -76,7 +75,7 @@ class ServerTypes:
         (result,) = await self._client.get_node(node).read_attributes([attribute])
         return None if result.Value is None else result.Value.Value
 
-    async def _origin(self, node: Any, reference: int) -> Any:
+    async def _origin(self, node: Any, reference: Any) -> Any:
         origins = await self._client.get_node(node).get_referenced_nodes(
             reference, ua.BrowseDirection.Inverse
         )
@@ -87,10 +86,10 @@ class ServerTypes:
             return _Type(None)
         if node.NamespaceIndex == 0 and node.Identifier in range(1, _LAST_BUILT_IN + 1):
             return _Type(ua.VariantType(node.Identifier))
-        if node == ua.NodeId(ObjectIds.Enumeration):
+        if node == ua.NodeIds.Enumeration:
             return _Type(ua.VariantType.Int32, names={})
         if node not in self._types:
-            parent = await self._type(await self._origin(node, ObjectIds.HasSubtype), depth + 1)
+            parent = await self._type(await self._origin(node, ua.NodeIds.HasSubtype), depth + 1)
             self._types[node] = await self._subtype(node, parent)
         return self._types[node]
 
@@ -158,7 +157,7 @@ class ServerTypes:
             return None
         if encoding not in self._of_encoding:
             self._of_encoding[encoding] = await self._type(
-                await self._origin(encoding, ObjectIds.HasEncoding)
+                await self._origin(encoding, ua.NodeIds.HasEncoding)
             )
         kind = self._of_encoding[encoding]
         if kind is None or kind.definition is None:
