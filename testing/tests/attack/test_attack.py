@@ -1,5 +1,7 @@
 """Retiring an attacker ends its attack. A seed always gives the same run."""
 
+import resource
+import sys
 from random import Random
 
 import pytest
@@ -14,10 +16,18 @@ from tools.formats import codecs
 
 #: Seeds with which a site has had frames held back, and has named producers that never send.
 SITE_SEEDS = (4,)
+#: How much a run may raise the peak memory of its process, whatever counts the attacker states.
+GROWTH_BYTES_MAX = 1 << 30
+
+
+def peak_bytes() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
 def check(sender: str, seed: int) -> None:
+    before = peak_bytes()
     results, sent = run(sender, seed)
+    assert peak_bytes() - before < GROWTH_BYTES_MAX
     if found := differences(sender, results):
         pytest.fail("\n".join([f"{COMMAND} --seeds {seed} --sender {sender}", *found]), pytrace=False)
     if sender == "site":
@@ -42,8 +52,9 @@ def test_no_result_waits_for_a_removed_site(seed: int) -> None:
 
 
 @pytest.mark.soak("a further seed of the whole attack")
-def test_the_others_work_after_the_rewind_of_a_checkpoint_that_the_attacker_has_written() -> None:
-    check("runner", 4300026)
+@pytest.mark.parametrize("seed", [4300026, 77107])
+def test_the_others_work_after_the_rewind_of_a_checkpoint_that_the_attacker_has_written(seed: int) -> None:
+    check("runner", seed)
 
 
 def test_each_kind_of_entry_that_a_producer_may_state_is_drawn() -> None:

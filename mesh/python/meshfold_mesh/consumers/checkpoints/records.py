@@ -30,6 +30,8 @@ __all__ = (
     "unframed",
 )
 
+#: The most events that the header of a frame can state.
+_BATCH_EVENTS_MAX: Final = 2**16 - 1
 #: A larger commit is divided into several records, so that no turn of the event loop grows with it.
 RECORD_BYTES: Final = 4 * 1024 * 1024
 #: The storage overhead of a batch beyond its events.
@@ -95,6 +97,10 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
     #: whether an event has the taint TRUST_MIXED_SOURCES, so that the batch must not be compressed
     mixed_sources: bool = False
     position: ProducerPosition | None = None
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.count <= _BATCH_EVENTS_MAX:
+            raise ValueError(f"a batch cannot have {self.count} events")
 
     @property
     def size_bytes(self) -> int:

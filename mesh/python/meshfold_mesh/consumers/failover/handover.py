@@ -18,11 +18,12 @@ import msgspec
 from msgspec.structs import replace
 
 from meshfold_core.concurrency.tasks import all_of
-from meshfold_core.errors import TooLarge, WiringError
+from meshfold_core.errors import StoreDamaged, TooLarge, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.operators.layers import Rewrite
 from meshfold_core.operators.state_changes import Increment
 from meshfold_core.record_codec import Codec
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
@@ -40,10 +41,18 @@ from meshfold_mesh.consumers.partitions.assignment import (
 )
 from meshfold_mesh.consumers.partitions.filtered_offsets import completed, reduced
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, is_function
+from meshfold_mesh.consumers.repair import accepts_state_loss
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
 from meshfold_mesh.durable import ReaderOffset
 
-__all__ = ("PENDING", "AssignmentChange", "ClaimedTask", "Handover", "find_change")
+__all__ = (
+    "PENDING",
+    "AssignmentChange",
+    "ClaimedTask",
+    "Handover",
+    "find_change",
+    "require_valid_assignment",
+)
 
 _log = get_logger("meshfold.mesh")
 
@@ -134,6 +143,31 @@ class ClaimedTask(NamedTuple):
         """Store a checkpoint. A pending part is never kept. It raises the errors of `Checkpoints.commit`."""
         kept: SavedParts = {name: Increment(b"") for name in self.saved if keeps_rest and name != PENDING}
         await self.checkpoints.commit({**kept, **parts}, [], self.checkpoints.producer_id, 0, Rewrite())
+
+
+async def require_valid_assignment(
+    context: RunContext, task: TaskDefinition, checkpoints: Checkpoints
+) -> None:
+    """Check the saved and the pending assignment. If they are damaged and a rewind is pending, drop them.
+
+    :raises StoreDamaged: if they are damaged, and no rewind is pending
+    """
+    saved = checkpoints.state.parts
+    try:
+        Assignment.of(saved)
+        if PENDING in saved:
+            Assignment.of(_PENDING_PARTS.decode(saved[PENDING]).parts)
+    except msgspec.DecodeError as error:
+        if not await accepts_state_loss(context, task):
+            raise StoreDamaged(
+                f"the checkpoint of {task.name.text} is not valid: {error}",
+                fix=f"run `meshfold consumer rewind {task.name.consumer}`",
+                path=task.name.text,
+                offset=0,
+            ) from error
+        # The rewind then computes the state and its outputs again.
+        kept = {name: Increment(b"") for name in saved if name not in (ASSIGNMENT, PENDING)}
+        await checkpoints.commit(kept, [], checkpoints.producer_id, 0, Rewrite())
 
 
 class Handover:

@@ -22,6 +22,7 @@ from meshfold_mesh.consumers.failover.handover import (
     AssignmentChange,
     Handover,
     find_change,
+    require_valid_assignment,
 )
 from meshfold_mesh.consumers.partitions.assignment import Assignment
 from meshfold_mesh.consumers.repair import is_state_loss
@@ -82,8 +83,10 @@ class Reassignment:
 
         :raises NotLeader: if this node has to wait
         :raises WiringError: if the checkpoint has another assignment, and its state cannot be rebuilt
+        :raises StoreDamaged: if its assignment is not valid
         """
         await self._require_unfenced(checkpoints)
+        await require_valid_assignment(self._context, task, checkpoints)
         saved = checkpoints.state.parts
         assignment = Assignment.of(saved)
         if not (task.kind == "queue" or await self._fits(task, assignment, checkpoints)):
@@ -190,4 +193,5 @@ class Reassignment:
             self._has_leases = True
             for task in tasks.values():
                 await self._require_unfenced(task.checkpoints)
+                await require_valid_assignment(self._context, task.definition, task.checkpoints)
             await Handover(self._context, self._options, tasks).run(self._claims.announce)

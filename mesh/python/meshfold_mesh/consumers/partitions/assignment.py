@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from meshfold_core.model.event import Event
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.producer_keys import TIMES, SourceKey, producer_of
+from meshfold_mesh.consumers.options import PARTITIONS_MAX
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
 
@@ -101,6 +102,10 @@ class EarlierAssignment(msgspec.Struct, array_like=True):
     #: The earlier rule of each input whose keys have changed since, by address.
     rules: dict[str, str] = {}
 
+    def __post_init__(self) -> None:
+        if not 1 <= len(self.offsets) <= PARTITIONS_MAX:
+            raise ValueError(f"an earlier assignment cannot have {len(self.offsets)} partitions")
+
     @classmethod
     def of(cls, epoch: int, offsets: Sequence[ReaderOffset], common: ReaderOffset) -> EarlierAssignment:
         """Create the record for partitions that stopped at these offsets."""
@@ -168,9 +173,16 @@ class Assignment(msgspec.Struct, array_like=True):
     #: The earlier assignments whose offsets this partition has not passed yet.
     earlier: list[EarlierAssignment] = []
 
+    def __post_init__(self) -> None:
+        if not 0 <= self.partitions <= PARTITIONS_MAX:
+            raise ValueError(f"a consumer cannot have {self.partitions} partitions")
+
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> Assignment:
-        """Read the assignment from the parts of a checkpoint."""
+        """Read the assignment from the parts of a checkpoint.
+
+        :raises msgspec.DecodeError: if it is not valid
+        """
         return _RECORD.decode(saved[ASSIGNMENT]) if ASSIGNMENT in saved else cls()
 
     @property
