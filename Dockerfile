@@ -1,12 +1,12 @@
 # The image of a Meshfold node. Build it with `docker build -t meshfold .`, or with your own base images:
 #
-#   docker build --build-arg BASE=registry.example/python:3.11 --build-arg BUILDER=registry.example/rust -t meshfold .
+#   docker build --build-arg BASE=registry.example/python:3.14 --build-arg BUILDER=registry.example/rust -t meshfold .
 #
-# BASE is the base of the final image. It needs Python 3.11 or newer with venv, GNU coreutils and find, and glibc 2.34 or newer (Debian 12, RHEL 9).
-# BUILDER compiles the wheel. It needs Rust 1.90 or newer and a C linker. If it has no Python, Python is installed with apt.
+# BASE is the base of the final image. It needs Python 3.14 or newer with venv, GNU coreutils and find, and glibc 2.34 or newer (Debian 12, RHEL 9).
+# BUILDER compiles the wheel. It needs Rust 1.100 or newer and a C linker.
 # NATS is the official image from which /nats-server is copied. A node starts it for `meshfold up`, and for a link with `listen`.
 # All must have the same architecture. BuildKit is not needed, so older Docker engines can build the image too.
-ARG BASE=python:3.11-slim
+ARG BASE=python:3.14-slim
 ARG BUILDER=rust:1-slim-bookworm
 ARG NATS=nats:2.15.4
 
@@ -19,17 +19,23 @@ WORKDIR /all
 RUN mkdir /src && cp -a --parents Cargo.* native \
     core/Cargo.toml core/src core/stores security/Cargo.toml security/src consensus/Cargo.toml consensus/src /src
 
-FROM ${BUILDER} AS wheel
+FROM ${BASE} AS build-tools
+COPY tools/requirements/build.txt /tmp/build.txt
+RUN python3 -m venv /opt/build \
+    && /opt/build/bin/pip install --no-cache-dir --disable-pip-version-check --require-hashes -r /tmp/build.txt
+
+# For the stable ABI, maturin needs no Python.
+FROM ${BUILDER} AS engine
 WORKDIR /src
-RUN command -v python3 >/dev/null && python3 -m venv --help >/dev/null \
-    || { apt-get update && apt-get install --yes --no-install-recommends python3 python3-venv; }
-COPY tools/requirements/build.txt tools/requirements/
-RUN python3 -m venv .venv \
-    && .venv/bin/pip install --no-cache-dir --disable-pip-version-check --require-hashes -r tools/requirements/build.txt
+COPY --from=build-tools /opt/build/bin/maturin /usr/local/bin/
 COPY --from=engine-sources /src .
-RUN .venv/bin/maturin build --release --locked --strip --compatibility linux --manifest-path native/Cargo.toml --out /engine && rm -r target
+RUN maturin build --release --locked --strip --compatibility linux --manifest-path native/Cargo.toml --out /engine && rm -r target
+
+FROM build-tools AS wheel
+WORKDIR /src
+COPY --from=engine /engine /engine
 COPY . .
-RUN ENGINE_WHEEL=$(echo /engine/*.whl) .venv/bin/hatchling build --target wheel --directory /dist
+RUN ENGINE_WHEEL=$(echo /engine/*.whl) /opt/build/bin/hatchling build --target wheel --directory /dist
 
 # Create the virtual environment on BASE, because it refers to the Python interpreter there.
 FROM ${BASE} AS environment

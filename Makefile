@@ -134,8 +134,10 @@ test-library: $(UV)
 	tools/library_test.sh $(ARGS)
 
 INSTALL_PROFILE ?= release
+# The version of Python on which the installed wheel runs its tour. The default is that of .venv.
+TOUR_PYTHON ?=
 test-install: bootstrap
-	ENGINE_PROFILE=$(INSTALL_PROFILE) tools/check_install.sh
+	ENGINE_PROFILE=$(INSTALL_PROFILE) tools/check_install.sh $(TOUR_PYTHON)
 
 lint: $(UV)
 	$(UV) sync --inexact --only-group lint

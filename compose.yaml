@@ -13,7 +13,7 @@ x-node: &node
   build:
     context: .
     args:
-      BASE: ${BASE:-python:3.11-slim}
+      BASE: ${BASE:-python:3.14-slim}
   # A node needs no write access outside its volume, no capabilities and no new privileges.
   read_only: true
   tmpfs: [/tmp]

@@ -16,7 +16,7 @@ exec 9>"$cache/jaeger.lock"
 flock -w "$wait_s_max" 9
 if [[ ! -x $binary ]]; then
     if ! command -v go >/dev/null; then
-        echo "build_jaeger: Go was not found on PATH: install Go 1.25 or newer" >&2
+        echo "build_jaeger: Go was not found on PATH: install Go 1.27 or newer" >&2
         exit 3
     fi
     work=$(mktemp -d)

@@ -10,7 +10,7 @@ folder=${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/meshfold/nats-server-$version
 
 if [[ ! -x $folder/nats-server ]]; then
     if ! command -v go >/dev/null; then
-        echo "build_nats: Go was not found on PATH: install Go 1.25 or newer" >&2
+        echo "build_nats: Go was not found on PATH: install Go 1.27 or newer" >&2
         exit 3
     fi
     echo "build_nats: building nats-server $version" >&2

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Install Meshfold into empty environments outside the checkout, in each way that the manual shows, and do there what a new user does first.
-# Run it with `make test-install`.
+# Run it with `make test-install`. An argument selects another Python for the wheel and its tour.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 root=$PWD
@@ -12,7 +12,7 @@ make wheel DIST="$place/dist"
 cd "$place" # Python cannot import modules of the checkout from here
 
 echo "test-install: the wheel" >&2
-"$UV" venv --quiet --python "$python" venv
+"$UV" venv --quiet --python "${1:-$python}" venv
 "$UV" pip install --quiet --python venv --require-hashes --requirement "$root/tools/requirements/run.txt"
 "$UV" pip install --quiet --python venv --no-index dist/*.whl # it needs no other package of ours
 "$UV" pip install --quiet --python venv "$(echo dist/*.whl)[server]"
@@ -38,8 +38,8 @@ PY
 "$place/venv/bin/meshfold" version
 "$place/venv/bin/meshfold" node monitoring dashboard | cmp - "$root/helm/meshfold/monitoring/dashboard.json"
 "$place/venv/bin/meshfold" node monitoring alerts | cmp - "$root/helm/meshfold/monitoring/alerts.yaml"
-"$place/venv/bin/meshfold" up --ui --for 5s --json >"$place/up.json"
-"$place/venv/bin/python" "$root/tools/check_up.py" --short "$place/up.json"
+"$place/venv/bin/meshfold" up --ui --tour --for 15s --json >"$place/up.json"
+"$place/venv/bin/python" "$root/tools/check_up.py" "$place/up.json"
 
 echo "test-install: pip install" >&2
 "$UV" venv --quiet --seed --python "$python" with-pip

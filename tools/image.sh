@@ -2,15 +2,16 @@
 # Build the image of a node for the container tests: tools/image.sh TAG
 #
 # Uses the base images of the Dockerfile if the engine has them, or if MESHFOLD_TEST_PULL=1 allows to pull them. Otherwise it
-# first creates two base images from Debian packages (with debootstrap, which needs root) and the Rust toolchain of this
-# machine. The engine keeps them as meshfold-test/base and meshfold-test/builder. tools/nats_image.sh provides the image with nats-server.
+# first creates two base images from Debian packages (with debootstrap, which needs root), conda-forge's Python (with micromamba) and the
+# Rust toolchain of this machine. The engine keeps them as meshfold-test/base and meshfold-test/builder. tools/nats_image.sh provides the image with nats-server.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 tag=${1:?usage: tools/image.sh TAG}
 export DOCKER_BUILDKIT=0 # BuildKit needs a client plugin that may be missing; the warning about this is removed below
 export PATH="$PATH:${HOME:-/root}/.cargo/bin"
-base=meshfold-test/base:bookworm
-builder=meshfold-test/builder:bookworm
+python=$(<.python-version)
+base=meshfold-test/base:$python
+builder=meshfold-test/builder:$(rustc --version | cut -d " " -f 2)
 certificates=/etc/ssl/certs/ca-certificates.crt
 
 has() { docker image inspect "$1" >/dev/null 2>&1; }
@@ -31,11 +32,15 @@ make_bases() {
     rootfs=$(mktemp -d)
     trap 'rm -rf "$rootfs"' EXIT
     echo "image: making $base" >&2
-    debootstrap --variant=minbase --include=python3,python3-venv,ca-certificates bookworm "$rootfs" >"$rootfs.log" \
+    debootstrap --variant=minbase --include=ca-certificates bookworm "$rootfs" >"$rootfs.log" \
         || { tail -n 20 "$rootfs.log" >&2; exit 1; }
     rm -f "$rootfs.log"
     if [[ -f $certificates ]]; then cp "$certificates" "$rootfs$certificates"; fi
+    micromamba create --quiet --yes --channel conda-forge --always-copy --prefix "$rootfs/opt/python" --relocate-prefix /opt/python \
+        "python=$python" "python_abi=*=*_cp${python/./}" >&2
+    ln -s /opt/python/bin/python3 "$rootfs/usr/local/bin/"
     import "$base"
+    rm -r "$rootfs/opt/python" "$rootfs/usr/local/bin/python3"
     echo "image: making $builder" >&2
     chroot "$rootfs" env DEBIAN_FRONTEND=noninteractive \
         apt-get install --yes --quiet=2 --no-install-recommends gcc libc6-dev >/dev/null

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Rehearse a release: tools/rehearse.sh [upgrade] [offline_upgrade] [hosts] [power] [restore] [kubernetes] [fleet] [platforms]
 #
-# Runs all parts by default. `platforms` consists of `arm`, `macos` and `pythons`. `fleet` consists of `fleet_simulated`, `fleet_processes` and `fleet_kubernetes`.
+# Runs all parts by default. `platforms` consists of `arm` and `macos`. `fleet` consists of `fleet_simulated`, `fleet_processes` and `fleet_kubernetes`.
 # All but `upgrade` need root on Debian, Go and micromamba.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -20,18 +20,6 @@ part_arm() { tests integration/test_arm.py -m rehearsal; }
 part_macos() {
     .venv/bin/mypy --platform darwin --cache-dir target/mypy-darwin
     .venv/bin/pyright --pythonplatform Darwin
-}
-
-# Run `make test` in a clone, with the oldest and the newest Python among the classifiers of the package.
-part_pythons() {
-    local version
-    work=$(mktemp -d)
-    trap 'rm -rf "$work"' EXIT
-    git clone --quiet . "$work/clone"
-    for version in $(sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | sed -n '1p;$p'); do
-        micromamba create --quiet --yes --prefix "$work/$version" --channel conda-forge "python=$version" "python_abi=*=*_cp${version/./}"
-        UV_PYTHON=$work/$version/bin/python make -C "$work/clone" test
-    done
 }
 
 # with_servers COMMAND...: run a command that needs PostgreSQL and Jaeger.
@@ -53,7 +41,6 @@ part_fleet() {
 part_platforms() {
     part_arm
     part_macos
-    part_pythons
 }
 
 (($#)) || set -- upgrade offline_upgrade hosts power restore kubernetes fleet platforms

@@ -28,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: PyO3/maturin-action@v1
         with:
           manylinux: "2_28"
@@ -64,7 +64,7 @@ jobs:
       - name: Run a mesh in the image
         run: |
           docker run --rm --read-only --tmpfs /tmp --cap-drop ALL meshfold up --for 5s --json >up.json
-          python3 tools/check_up.py --short up.json
+          docker run --rm --volume "$PWD:/check:ro" --entrypoint python meshfold /check/tools/check_up.py --short /check/up.json
       - run: docker save --output meshfold.tar meshfold
       - uses: actions/upload-artifact@v5
         with:

@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # Root installs the programs of the tests, and creates their network namespaces.
       - run: sudo .ci/install-programs "$RUNNER_TEMP/bin"
       - run: sudo env "PATH=$PATH:$RUNNER_TEMP/bin" "HOME=$HOME" CI=true UV_PYTHON=python make soak

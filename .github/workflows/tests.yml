@@ -14,7 +14,7 @@ concurrency:
 
 jobs:
   everything:
-    name: all checks, on the oldest Python
+    name: all checks
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -23,19 +23,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: |
+            3.14
+            3.15
       # Root installs the programs of the slow tests, and creates their network namespaces.
-      - run: sudo env "PATH=$PATH" "HOME=$HOME" UV_PYTHON=python .ci/run
-
-  newest:
-    name: make test, on the newest Python
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.15"
-      - run: make test UV_PYTHON=python
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" .ci/run

@@ -28,7 +28,7 @@ def test_the_wheel_is_listed_and_its_actor_keeps_its_state_when_the_gateway_is_k
     uv = os.environ.get("UV", "uv")
     shutil.copytree(EXAMPLE / "package", "package", ignore=shutil.ignore_patterns("target"))
     output_of(uv, "build", "--python", sys.executable, "--wheel", "--out-dir", "dist", "package")
-    (wheel,) = Path("dist").glob("fatigue-1.0.0-cp311-abi3-*.whl")
+    (wheel,) = Path("dist").glob("fatigue-1.0.0-cp314-abi3-*.whl")
     output_of(uv, "pip", "install", "--python", sys.executable, "--no-deps", "--target", "site", wheel)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=os.pathsep)
 

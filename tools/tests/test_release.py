@@ -29,9 +29,11 @@ def test_the_oldest_and_the_newest_python_of_the_wheel_are_tested_and_named_in_t
     versions = versions_of("pyproject.toml")
     oldest, *_, newest = versions
     workflow = (ROOT / ".github/workflows/tests.yml").read_text("utf-8")
-    assert re.findall(r'python-version: "(.*)"', workflow) == [oldest, newest]
+    assert re.findall(r"(?m)^ +(3\.\d+)$", workflow) == [oldest, newest]
+    assert (ROOT / ".python-version").read_text("utf-8") == f"{oldest}\n"
+    assert f"newest_python={newest}\n" in (ROOT / ".ci/run").read_text("utf-8")
     assert f"abi3-py{oldest.replace('.', '')}" in (ROOT / "native/Cargo.toml").read_text("utf-8")
-    assert f"Python {oldest} to {newest}" in (ROOT / "docs/reference/platforms.md").read_text("utf-8")
+    assert f"Python {oldest} and {newest}" in (ROOT / "docs/reference/platforms.md").read_text("utf-8")
 
 
 def test_the_package_has_the_version_of_its_engine_and_needs_no_other_package_of_ours() -> None:

@@ -1,5 +1,5 @@
 module stage
 
-go 1.24
+go 1.27
 
-require github.com/oapi-codegen/runtime v1.10.1
+require github.com/oapi-codegen/runtime v1.11.1

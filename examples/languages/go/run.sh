@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A stage in Go, on a generated client: it consumes totals, and publishes a decision for each. Needs: Go, and `meshfold up --api`.
+# A stage in Go, on a generated client: it consumes totals, and publishes a decision for each. Needs: Go 1.27, and `meshfold up --api`.
 #
 # Usage: API_URL=http://127.0.0.1:PORT API_TOKEN=mft_... ./run.sh
 set -euo pipefail

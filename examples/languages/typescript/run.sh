@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A stage in TypeScript, on a generated client: it consumes orders, and publishes their totals. Needs: Node.js, and `meshfold up --api`.
+# A stage in TypeScript, on a generated client: it consumes orders, and publishes their totals. Needs: Node.js 26, and `meshfold up --api`.
 #
 # Usage: API_URL=http://127.0.0.1:PORT API_TOKEN=mft_... ./run.sh
 set -euo pipefail
