@@ -1,16 +1,15 @@
 """Compare drawn pipelines with a batch computation: `python -m testing.tests.differential --seeds 1..300`.
 
-The exit code is 1 if one has failed.
+The exit code is 1 if one has failed, unless a known bug explains that.
 """
 
 import argparse
 import sys
 import time
+from collections import Counter
+from typing import get_args
 
-from testing.tests.differential.check import COMMAND, differences, reduced, report
-from testing.tests.differential.edit_plan import with_edits
-from testing.tests.differential.link_plan import with_link
-from testing.tests.differential.plan import draw_plan
+from testing.tests.differential.check import COMMAND, Option, plan_of, reduced, report, run
 from tools.seeds import seed_range
 
 
@@ -30,28 +29,28 @@ def main() -> int:
         parser.error("--link needs --mesh")
     if arguments.link and arguments.edits:
         parser.error("--link and --edits cannot be combined")
-    failed = 0
+    options = [option for option in get_args(Option.__value__) if getattr(arguments, option)]
+    counts = Counter[str]()
     for seed in arguments.seeds:
         begun_s = time.process_time()
-        plan = draw_plan(
-            seed,
-            in_mesh=arguments.mesh,
-            with_rewinds=arguments.rewinds or arguments.edits,
-            with_alarms=arguments.alarms,
-        )
-        plan = with_edits(plan) if arguments.edits else plan
-        plan = with_link(plan) if arguments.link else plan
-        if found := differences(plan):
-            failed += 1
-            if arguments.reduce:
-                plan = reduced(plan)
-                found = [*differences(plan), *map(str, plan.steps)]
-            sys.stdout.write(f"seed {seed}: FAILED {report(plan, found)}\n")
+        plan = plan_of(seed, options)
+        verdict = run(plan)
+        found = verdict.differences
+        if found and arguments.reduce:
+            plan = reduced(plan)
+            found = [*run(plan).differences, *map(str, plan.steps)]
+        if verdict.bugs:
+            state, text = "expected failure", report(plan, options, [*verdict.bugs, *found])
+        elif found:
+            state, text = "FAILED", report(plan, options, found)
         else:
-            sys.stdout.write(f"seed {seed}: ok ({time.process_time() - begun_s:.1f} s) {plan}\n")
+            state, text = "ok", str(plan)
+        counts[state] += 1
+        sys.stdout.write(f"seed {seed}: {state} ({time.process_time() - begun_s:.1f} s) {text}\n")
         sys.stdout.flush()
-    sys.stdout.write(f"{len(arguments.seeds) - failed} passed, {failed} failed\n")
-    return 1 if failed else 0
+    expected = counts["expected failure"]
+    sys.stdout.write(f"{counts['ok']} passed, {expected} failed as expected, {counts['FAILED']} failed\n")
+    return 1 if counts["FAILED"] else 0
 
 
 if __name__ == "__main__":

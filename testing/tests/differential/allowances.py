@@ -1,129 +1,75 @@
-"""Derives from a plan alone which results may be tainted, incomplete or early, and when they are due.
+"""`ALLOWANCES`: every exception to the rule for results, with its reason.
 
-All times are seconds since the start of the plan.
+Each applies to the rows that follow from the plan alone. Nothing that a run reports can widen one. All times
+are seconds since the start of the plan.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from enum import StrEnum
 from itertools import takewhile
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
-from testing.tests.differential.link_plan import link_node
-from testing.tests.differential.oracle import INVALID, METERS, Row, Stage, results
-from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS, delay_s
-from testing.tests.differential.plan import HOME, STEP_S, UNDECLARED, VICTIM, WATCHED_S, Fault, Plan, Reading
+from testing.tests.differential.losses import (
+    DISK_LOSSES,
+    STATELESS,
+    Span,
+    affected,
+    gaps,
+    is_shared,
+    most_lost,
+    planned_gaps,
+)
+from testing.tests.differential.oracle import Row, Stage, results
+from testing.tests.differential.outputs import BILLS_COPY, REPLAY, Output
+from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS
+from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Fault, Plan
 
-_STATELESS: Final = ("map", "filter", "key_by", "check", "union")
-#: The stages whose results depend only on the rows that are at most `delay_s` away.
-_BOUNDED: Final = (*_STATELESS, "handler", "join", "lookup", "sample", *TIME_WINDOWS)
-#: What the bound for timers allows besides twice their delay and the maximum age.
-_MARGIN_S: Final = 7
-
-
-class Span(NamedTuple):
-    """Rows of one device, or of all, between two times."""
-
-    device: str | None
-    since_s: float
-    until_s: float
-
-    def has(self, device: str | None, time_s: float) -> bool:
-        return self.device in (None, device) and self.since_s <= time_s <= self.until_s
+_EVERYWHERE: Final = Span(None, -inf, inf)
 
 
-def is_shared(plan: Plan, stages: Sequence[Stage]) -> bool:
-    """Return whether any device may contribute to a result."""
-    return plan.layout == "shared keys" or any(stage.by in ("all", "key") for stage in stages)
+class Flaw(StrEnum):
+    """A way in which a row or a gap breaks the rule."""
+
+    #: These compare with the oracle over the readings that were not lost, so no mark excuses them.
+    MISSING = "missing"
+    WRONG = "wrong or repeated"
+    #: These compare with the oracle over all readings.
+    NO_GAP = "missing without a gap"
+    NO_TAINT = "wrong without a taint"
+    NOT_EARLY = "wrong, and not marked as early"
+    TAINTED = "tainted outside a planned gap"
+    GAP = "gaps outside a planned one"
+    EARLY = "early"
+    OUT_OF_ORDER = "marked as out of order"
+    PROVISIONAL = "still provisional"
+    NOT_AS_AT_HOME = "not as in the original"
 
 
-def affected(plan: Plan, stages: Sequence[Stage], spans: Iterable[Span]) -> list[Span]:
-    """Return the results that can depend on some readings."""
-    reach_s = sum(map(delay_s, stages)) + 1
-    is_bounded = all(stage.kind in _BOUNDED and stage.aggregate not in METERS for stage in stages)
-    # The empty windows of a missing reading count only in the stages after them.
-    # Those after a tainted result of an earlier stage are tainted themselves.
-    has_tainted_input = any(stage.kind not in _STATELESS for stage in stages[:-1])
-    empty_s = sum(
-        stage.expire_s for stage in (stages if has_tainted_input else stages[:-1]) if stage.is_outer
-    )
-    # One state has all open buckets of a key.
-    before_s = inf if any(stage.kind == "buckets" for stage in stages) else reach_s
-    return [
-        Span(
-            None if is_shared(plan, stages) else device,
-            since_s - before_s,
-            until_s + reach_s + empty_s if is_bounded else inf,
-        )
-        for device, since_s, until_s in spans
-    ]
+_MARKED: Final = (Flaw.MISSING, Flaw.WRONG)
+_UNMARKED: Final = (*_MARKED, Flaw.NO_GAP, Flaw.NO_TAINT, Flaw.NOT_EARLY)
 
 
-def _readings(plan: Plan, device: str) -> list[Reading]:
-    return [
-        step for step in plan.steps if isinstance(step, Reading) and step.device == device and step.side < 2
-    ]
+class Allowance(NamedTuple):
+    #: A `limit` is within the rule. A `bug` breaks it, so a run that needs one is an expected failure. So
+    #: does `late`, for which a consumer must also report late events or a dead letter.
+    kind: Literal["limit", "bug", "late"]
+    reason: str
+    flaws: Collection[Flaw]
+    #: the rows of an output to which it applies
+    spans: Callable[[Output], Iterable[Span]]
 
 
-def _outage(plan: Plan, who: str) -> tuple[float, float]:
-    faults = [step for step in plan.steps if isinstance(step, Fault) and step.who == who]
-    begin_s = next((fault.at_s for fault in faults if fault.what == "disconnect"), inf)
-    ends = (fault.at_s for fault in faults if fault.what == "reconnect" and fault.at_s > begin_s)
-    return begin_s, next(ends, inf)
-
-
-def _proven_s(plan: Plan, device: str, at_s: float) -> float:
-    """Return up to which time all origins of a device were certainly stored at a moment."""
-    begin_s, end_s = _outage(plan, device)
-    at_s = begin_s if begin_s <= at_s <= end_s + plan.slack_s else at_s
-    last = {
-        (own.side, own.key if plan.layout == "source" else None): own.event_s
-        for own in _readings(plan, device)
-        if own.event_s <= own.at_s < at_s - plan.slack_s
-    }
-    count = len(plan.timed_sides) * (2 if plan.layout == "source" else 1)
-    return min(last.values()) - plan.age_s(device) if len(last) == count else -inf
-
-
-def gaps(plan: Plan) -> Iterator[Span]:
-    """Yield the readings whose completeness the injected faults put in doubt."""
-    for step in plan.steps:
-        if isinstance(step, Reading) and step.value == INVALID:
-            yield Span(step.device, step.event_s, step.event_s)
-        if not isinstance(step, Fault):
-            continue
-        if step.what == "shed":
-            yield Span(None, -inf, inf)
-        elif step.what == "omit row":
-            yield Span(step.who, -inf, inf)
-        elif step.what == "reject":
-            yield Span(
-                None, min(_proven_s(plan, name, step.at_s) for name in plan.clocks), step.at_s + plan.slack_s
-            )
-        elif step.what == "step clock":
-            yield Span(step.who, _proven_s(plan, step.who, step.at_s) - STEP_S, inf)
-        elif step.what == "overstay":
-            yield Span(
-                step.who, _proven_s(plan, step.who, step.at_s), _outage(plan, step.who)[1] + plan.slack_s
-            )
-        elif step.what in ("lose", "retire", "replace", "restore"):
-            images = (own.at_s for own in plan.frame if isinstance(own, Fault) and own.what == "image")
-            since_s = _proven_s(plan, step.who, next(images, step.at_s))
-            if step.what in ("replace", "restore") and any(stage.kind == "lookup" for stage in plan.stages):
-                # The device may also have lost versions of its table, whose age is unbounded.
-                yield Span(step.who, 0, inf)
-            yield Span(None if plan.layout == "source" else step.who, since_s, step.at_s + plan.slack_s)
-
-
-def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
+def _unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
     """Yield the readings that may come after their results, because no reader could know of their origin."""
     has_join = any(stage.kind == "join" for stage in stages)
     before = list(takewhile(lambda stage: stage.kind in ("map", "filter"), stages))
     for device in plan.clocks if is_shared(plan, stages) or has_join else ():
-        begin_s, end_s = _outage(plan, device)
+        begin_s, end_s = plan.outage(device)
         replaced = (own for own in plan.frame if isinstance(own, Fault) and own[1:] == ("replace", device))
         replaced_s = next((fault.at_s for fault in replaced), inf)
         known_s: dict[tuple[int, str | None, bool], float] = {}
-        for own in _readings(plan, device):
+        for own in plan.readings(device):
             # A successor is another writer.
             origin = own.side, own.key if plan.layout != "fleet" else None, own.at_s >= replaced_s
             stored_s = end_s if begin_s - plan.slack_s <= own.at_s < end_s else own.at_s
@@ -139,15 +85,7 @@ def unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
                 yield Span(device, own.event_s, own.event_s)
 
 
-def unannounced_failures(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
-    """Yield those of them that are dead letters. They reach no stage that could report them as late."""
-    failed = {
-        Span(VICTIM, own.event_s, own.event_s) for own in _readings(plan, VICTIM) if own.value == INVALID
-    }
-    return (span for span in unannounced(plan, stages) if span in failed)
-
-
-def follows_store(stages: Sequence[Stage]) -> bool:
+def _follows_store(stages: Sequence[Stage]) -> bool:
     """Return whether a replay takes the readings in the order of the store, like the first run.
 
     Windows, joins and sorting stages wait for the writers that a replay has yet to read. A `process` that
@@ -160,25 +98,18 @@ def follows_store(stages: Sequence[Stage]) -> bool:
     return first is not None and first.kind == "buckets" and not first.out_of_orderness_s
 
 
-def unpaced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
-    """Yield the unannounced readings for which `process` fires timers at once, ahead of a later timer."""
-    timed = [stage for stage in stages if stage.kind not in _STATELESS]
-    if follows_store(timed) and any(stage.kind in TIMERS for stage in timed[1:]):
-        yield from unannounced(plan, stages)
-
-
-def never_announced(plan: Plan) -> Iterator[Span]:
+def _never_announced(plan: Plan) -> Iterator[Span]:
     """Yield the readings that were lost before their origin had stored anything, or anything of their key."""
-    if plan.loss in ("retire", "replace", "restore"):
+    if plan.loss in DISK_LOSSES:
         yield from (gap for gap in gaps(plan) if gap.since_s == -inf or _is_restored_unseen(plan))
     # Without a device, only a stored reading says that a key belongs to a writer. That matters only if
     # another writer, or the other input of a join, gives the key a result.
     # It also matters if the known keys of a source are ahead, because its gap begins at their watermark.
     is_ahead = plan.layout == "source" and "ahead" in plan.clocks.values()
     if plan.layout == "shared keys" or is_ahead or (plan.layout != "fleet" and len(plan.timed_sides) > 1):
-        lost = _lost(plan)
+        lost = most_lost(plan)
         stored = set[tuple[int, str | None]]()
-        for own in _readings(plan, VICTIM):
+        for own in plan.readings(VICTIM):
             if own not in lost:
                 stored.add((own.side, own.key))
             elif (own.side, own.key) not in stored:
@@ -189,76 +120,192 @@ def _is_restored_unseen(plan: Plan) -> bool:
     """Return whether a device was offline from its image until its restore, so that no trace is left."""
     faults = (step for step in plan.frame if isinstance(step, Fault) and step.what in ("image", "restore"))
     times_s = [fault.at_s for fault in faults]
-    begin_s, end_s = _outage(plan, VICTIM)
+    begin_s, end_s = plan.outage(VICTIM)
     return bool(times_s) and begin_s <= min(times_s) and max(times_s) <= end_s
 
 
-def _lost(plan: Plan) -> list[Reading]:
-    """Return the readings that are lost on their way to the store, or with the outbox of their device."""
-    if plan.loss in ("lose", "reject"):
-        return [step for step in plan.frame if isinstance(step, Reading) and step.side == 0]
-    if plan.loss not in ("retire", "replace", "restore"):
-        return []
-    (at_s,) = (step.at_s for step in plan.frame if isinstance(step, Fault) and step.what == plan.loss)
-    begin_s, end_s = _outage(plan, VICTIM)
-    since_s = begin_s if begin_s <= at_s <= end_s + plan.slack_s else at_s
-    return [own for own in _readings(plan, VICTIM) if since_s - plan.slack_s <= own.at_s < at_s]
-
-
-def refilled(plan: Plan) -> Iterator[Span]:
+def _refilled(plan: Plan) -> Iterator[Span]:
     """Yield the readings that a refill stores in a second order. Two readers may each see another one."""
     for fault in plan.steps:
         if isinstance(fault, Fault) and fault.what == "refill":
             for device in plan.clocks:
-                readings = (own for own in _readings(plan, device) if own.at_s <= fault.at_s + plan.slack_s)
+                readings = (own for own in plan.readings(device) if own.at_s <= fault.at_s + plan.slack_s)
                 yield from (Span(None, own.event_s, own.event_s + 1) for own in readings)
 
 
-def may_be_early(plan: Plan, stages: Sequence[Stage], device: str | None) -> bool:
-    """Return whether a timer may fire by the clock of a writer."""
-    ages = plan.ages.values() if is_shared(plan, stages) else [plan.ages[device or ""]]
-    return UNDECLARED in ages and any(stage.kind in TIMERS for stage in stages)
+def _late(output: Output) -> list[Span]:
+    plan = output.plan
+    is_replayed = output.name == REPLAY or plan.edit is not None
+    if is_replayed and not _follows_store(output.stages):
+        return []
+    refilled = _refilled(plan) if output.name == REPLAY else ()
+    return affected(plan, output.stages, (*_unannounced(plan, output.stages), *refilled))
 
 
-def may_be_too_early(plan: Plan, stages: Sequence[Stage], device: str | None) -> bool:
-    """Return whether such a timer may fire before an event that it should have waited for."""
-    timed = [stage for stage in stages if stage.kind not in _STATELESS]
-    is_direct = not any(stage.kind in TIMERS for stage in timed[1:]) and not is_shared(plan, stages)
-    is_prompt = plan.clocks.get(device or "") == "right" and not plan.disorder_s and plan.layout != "source"
-    return may_be_early(plan, stages, device) and not (is_direct and is_prompt and plan.driver == "engine")
+def _unpaced(output: Output) -> list[Span]:
+    timed = [stage for stage in output.stages if stage.kind not in STATELESS]
+    if _follows_store(timed) and any(stage.kind in TIMERS for stage in timed[1:]):
+        return affected(output.plan, output.stages, _unannounced(output.plan, output.stages))
+    return []
 
 
-def due_s(plan: Plan, device: str | None, time_s: float) -> float:
-    """Return when a result of all stages must have appeared. Infinity if nothing promises that."""
-    stages = plan.stages
-    kinds = {stage.kind for stage in stages}
-    if is_shared(plan, stages) or kinds & {"join", "lookup"} or plan.loss or device is None:
-        return inf
-    waiting = [stage for stage in stages if stage.kind in (*TIMERS, *TIME_WINDOWS, "sorted_scan")]
-    is_early = plan.ages[device] == UNDECLARED and [stage.kind in TIMERS for stage in waiting] == [True]
-    if plan.clocks[device] not in ("stamped", "right") or (
-        waiting and not (is_early or isinstance(plan.ages[device], int))
-    ):
-        return inf
-    # The times of other results already include their delay.
-    paced = ("debounce", "sample", "coalesce_latest")
-    passed_s = time_s + plan.age_s(device) + 2 * plan.disorder_s
-    passed_s += sum(
-        stage.out_of_orderness_s + stage.grace_s + stage.span * (stage.kind in paced) for stage in stages
-    )
-    # A window passes its progress on only at its ends.
-    passed_s += sum(delay_s(stage) for stage in waiting[:-1] if stage.kind in TIME_WINDOWS)
-    last_s = max((own.at_s for own in _readings(plan, device) if own.at_s <= time_s), default=0)
-    at_s = 2 * passed_s - last_s + _MARGIN_S
-    outages = (_outage(plan, who) for who in (device, "link"))
-    is_offline = any(begin_s <= at_s and last_s <= end_s for begin_s, end_s in outages)
-    faults = (
-        step for step in plan.steps if isinstance(step, Fault) and step.who in (device, "broker", "link")
-    )
-    is_disturbed = any(last_s - _MARGIN_S <= fault.at_s <= at_s for fault in faults)
-    # The node that sends to the copy also receives from the devices.
-    is_disturbed |= plan.driver == "link" and any(
-        isinstance(step, Fault) and step.who == link_node(HOME) and last_s - WATCHED_S <= step.at_s <= at_s
-        for step in plan.steps
-    )
-    return inf if is_disturbed or is_offline or not plan.is_watched(last_s, at_s) else at_s
+def _lost_unannounced(output: Output) -> list[Span]:
+    return affected(output.plan, output.stages, _never_announced(output.plan))
+
+
+def _gaps_of(*losses: str) -> Callable[[Output], list[Span]]:
+    return lambda output: planned_gaps(output) if output.plan.loss in losses else []
+
+
+def _partly_counted(output: Output) -> list[Span]:
+    # A replay waits for a backlog that is in the store.
+    is_waiting = output.name == REPLAY and not _follows_store(output.stages)
+    return _gaps_of("step clock", "shed", *["overstay"] * (not is_waiting))(output)
+
+
+def _set_back(output: Output) -> list[Span]:
+    return _gaps_of("step clock")(output) if output.has("debounce", "alarm") else []
+
+
+def _early(output: Output) -> list[Span]:
+    """Return the rows behind a timer that may fire by the clock of a writer."""
+    plan = output.plan
+    devices = [device for device, age in plan.ages.items() if age == UNDECLARED and output.has(*TIMERS)]
+    return affected(plan, output.stages, (Span(device, -inf, inf) for device in devices))
+
+
+def _too_early(output: Output) -> list[Span]:
+    """Return those of them whose timer may fire before an event that it should have waited for."""
+    plan = output.plan
+    timed = [stage for stage in output.stages if stage.kind not in STATELESS]
+    is_direct = not any(stage.kind in TIMERS for stage in timed[1:]) and not is_shared(plan, output.stages)
+    is_prompt = is_direct and not plan.disorder_s and plan.layout != "source" and plan.driver == "engine"
+    return [span for span in _early(output) if not (is_prompt and plan.clocks[span.device or ""] == "right")]
+
+
+def _behind_too_early(output: Output) -> list[Span]:
+    return _too_early(output) if any(stage.kind in TIMERS for stage in output.stages[:-1]) else []
+
+
+def _moving(output: Output) -> list[Span]:
+    stages = output.stages
+    return [_EVERYWHERE] * (len(stages) > 2 and stages[-3].kind in TIME_WINDOWS and stages[-2].by == "parity")
+
+
+def _reordered(output: Output) -> list[Span]:
+    is_exposed = output.name.startswith("live") or output.has("lookup")
+    return [_EVERYWHERE] * (is_exposed and any(_refilled(output.plan)))
+
+
+def _late_at_one_site(output: Output) -> list[Span]:
+    plan = output.plan
+    has_one_order = not (plan.rewinds or plan.driver == "link" or any(_refilled(plan)))
+    if output.name != COPY or has_one_order:
+        return []
+    return affected(plan, plan.stages, _unannounced(plan, plan.stages))
+
+
+def _early_at_one_site(output: Output) -> list[Span]:
+    has_timer = any(stage.kind in TIMERS for stage in output.plan.consumers[-1].stages)
+    return _early(output) if output.name == COPY and has_timer else []
+
+
+def _bills_before_refill(output: Output) -> Iterable[Span]:
+    return _refilled(output.plan) if output.name == BILLS_COPY else ()
+
+
+ALLOWANCES: Final = (
+    Allowance(
+        "late",
+        "the first readings of an origin that no reader could know do not change a final result",
+        (*_UNMARKED, Flaw.PROVISIONAL),
+        _late,
+    ),
+    Allowance(
+        "limit",
+        "such readings are reported as a gap, and taint the results that are still open",
+        (Flaw.TAINTED, Flaw.GAP),
+        _late,
+    ),
+    Allowance(
+        "late",
+        "the readings after a clock was set back do not change a final result",
+        _UNMARKED,
+        _gaps_of("step clock"),
+    ),
+    Allowance(
+        "limit",
+        "a marked result lacks a part of the input, which depends on when the stage has stopped waiting for "
+        "a device, or has dropped its state",
+        _MARKED,
+        _partly_counted,
+    ),
+    Allowance(
+        "bug",
+        "nothing marks the loss of readings whose origin had stored nothing, or nothing of their key",
+        (Flaw.NO_GAP, Flaw.NO_TAINT, Flaw.NOT_EARLY),
+        _lost_unannounced,
+    ),
+    Allowance(
+        "bug",
+        "`process` fires the timers of an unknown origin at once, so a later timer does not combine their "
+        "results",
+        _UNMARKED,
+        _unpaced,
+    ),
+    Allowance(
+        "limit", "without a maximum age, a timer fires by the clock of its writer", (Flaw.EARLY,), _early
+    ),
+    Allowance(
+        "bug",
+        "a timer that has fired by the clock has a final result, although an earlier event follows",
+        (*_MARKED, Flaw.NO_GAP, Flaw.NO_TAINT),
+        _too_early,
+    ),
+    Allowance(
+        "bug",
+        "the stages after such a timer do not mark all rows that it has changed",
+        (Flaw.NOT_EARLY,),
+        _behind_too_early,
+    ),
+    Allowance(
+        "limit",
+        "after its clock is set back, the other keys of a device are ahead, so `debounce` waits for nothing",
+        (Flaw.EARLY,),
+        _set_back,
+    ),
+    Allowance(
+        "bug",
+        "a provisional result gets no final one if all its input has moved to another key",
+        (Flaw.PROVISIONAL,),
+        _moving,
+    ),
+    Allowance(
+        "limit",
+        "each node that has run a task refills its own part of the outputs, and no refill keeps the order "
+        "between the routes of a lookup",
+        (Flaw.OUT_OF_ORDER,),
+        _reordered,
+    ),
+    Allowance(
+        "limit",
+        "whether an unknown origin is late depends on the order of the store. Two sites have no common one, "
+        "a refill changes it, and a rewind adds what has arrived by then",
+        (Flaw.NOT_AS_AT_HOME,),
+        _late_at_one_site,
+    ),
+    Allowance(
+        "limit",
+        "a link that lags drops the reports that a later one replaces, and with them some early results",
+        (Flaw.NOT_AS_AT_HOME,),
+        _early_at_one_site,
+    ),
+    Allowance(
+        "limit",
+        "a refill stores readings and prices in a second order, and each site may see another one",
+        (Flaw.NOT_AS_AT_HOME,),
+        _bills_before_refill,
+    ),
+)
+#: Those with which a run passes.
+LIMITS: Final = tuple(allowance for allowance in ALLOWANCES if allowance.kind == "limit")

@@ -19,13 +19,14 @@ from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import pack, unpack
-from meshfold_native import Gap
 from meshfold_security import Header
 from meshfold_testing.mesh import LINK_NODE
+from testing.tests.differential.comparison import Comparison
 from testing.tests.differential.link_plan import RECOVERY_S, link_node, relay_name
 from testing.tests.differential.linked_sites import link_sites
 from testing.tests.differential.oracle import SECOND
-from testing.tests.differential.outcome import BILLS, BILLS_COPY, PROMPT, REPLAY, Outcome, consumer_name
+from testing.tests.differential.outcome import Outcome, ReportedGap
+from testing.tests.differential.outputs import BILLS, BILLS_COPY, PROMPT, REPLAY, consumer_name
 from testing.tests.differential.pipelines import TIME_WINDOWS
 from testing.tests.differential.plan import (
     COPY,
@@ -93,10 +94,10 @@ def _rules(plan: Plan) -> str:
     """
 
 
-async def _gaps(node: mf.Node, name: str) -> list[Gap]:
+async def _gaps(node: mf.Node, name: str) -> list[ReportedGap]:
     """Return the gaps that the history of an output shows."""
     history = await node.history(output_route(name))
-    return [Gap("lost", gap.since, gap.until) for gap in history.gaps]
+    return [ReportedGap(gap.reason, gap.device, gap.key, gap.since, gap.until) for gap in history.gaps]
 
 
 def _seen_from(reader: SimulatedMesh, route: mf.Route[float], home: SimulatedMesh) -> mf.Route[float]:
@@ -120,9 +121,9 @@ class _Run:
         self._sources = {side: SimulatedSource() for side in plan.sides}
         #: the readings of the devices that cannot reach their source, each with what happens to it
         self._buffers: dict[str, list[tuple[Reading, str]]] = {}
-        #: what happens to the next reading, and the signer, route, run and number of each lost one
+        #: what happens to the next reading, and the signer, run and number of each lost one
         self._loss = ""
-        self._hidden: set[tuple[bytes, bytes, bytes, int]] = set()
+        self._hidden: set[tuple[bytes, bytes, int]] = set()
         self._versions = [plan.first_version(number) for number in range(len(plan.consumers))]
 
     async def run(self) -> Outcome:
@@ -379,14 +380,8 @@ class _Run:
             node = await self._mesh.until(lambda: self._field.node(reading.device))
             route = input_route(plan, plan.route_side(reading), reading.device)
             if loss:
-                self._hidden.add(
-                    (
-                        bytes.fromhex(node.id),
-                        route.addr.tag,
-                        node.bridge.graph.incarnation,
-                        node.bridge.graph.flow.published(route) + 1,
-                    )
-                )
+                graph = node.bridge.graph
+                self._hidden.add((bytes.fromhex(node.id), graph.incarnation, graph.flow.published(route) + 1))
             event = await node.publish(route, float(reading.value), key=reading.key, time=time_ns)
             self._outcome.record(reading, event.time)
         elif reading.device in self._buffers:
@@ -449,10 +444,10 @@ class _Run:
 
         def is_kept(frame: bytes) -> bool:
             header = Header.parse(frame)
-            run = header.sender_tag, header.address_tag, header.incarnation
+            run = header.sender_tag, header.incarnation
             return all((*run, header.first_seq + more) not in self._hidden for more in range(header.n_events))
 
-        if not (self._hidden and entry.data and ".meter." in entry.subject):
+        if not (self._hidden and entry.data and ".meter.fuel." in entry.subject):
             return entry
         frames = list(filter(is_kept, unpack(entry.data)))
         return entry._replace(data=pack(frames)) if frames else None
@@ -472,7 +467,7 @@ class _Run:
             await self._mesh.advance(10)
             for name, site in sites.items():
                 outcome.gaps[name] = await _gaps(await site.until(partial(site.node, AUDITOR)), name)
-            if not outcome.differences():
+            if not Comparison(outcome).differences():
                 break
         await self._mesh.advance(REPEAT_S)
 

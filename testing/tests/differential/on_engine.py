@@ -29,14 +29,17 @@ from meshfold_native import (
     set_batch_origins,
     set_storage_time,
     shed_state,
+    split_key,
     take_gaps,
     take_progress,
 )
 from testing.tests.differential.oracle import SECOND, Row
-from testing.tests.differential.outcome import PROMPT, REPLAY, Outcome, consumer_name
+from testing.tests.differential.outcome import Outcome, ReportedGap
+from testing.tests.differential.outputs import PROMPT, REPLAY, consumer_name
 from testing.tests.differential.plan import (
     DAY_S,
     OFFLINE_MAX_S,
+    QUIET_S,
     STEP_S,
     UNDECLARED,
     VICTIM,
@@ -54,7 +57,7 @@ COMMITS: Final = (0.0, 0.05, 0.3, 1.0)
 #: A task that stored nothing for more than eight days would stop counting for its readers.
 COMMIT_NS_MAX: Final = DAY_S * SECOND
 #: A writer reports this long after an event, and then at doubling intervals up to the maximum.
-QUIET_NS: Final = 6 * SECOND
+QUIET_NS: Final = QUIET_S * SECOND
 INTERVAL_NS_MAX: Final = 180 * SECOND
 
 
@@ -105,6 +108,10 @@ def _tag(text: str) -> bytes:
 
 def _events(route: mf.Route[float], batch: Batch, meta: bytes, device: str | None) -> list[mf.Event[float]]:
     return batch_events(route, meta, batch.payload, batch.producer, batch.incarnation, (), device)
+
+
+def _reported(gap: Gap) -> ReportedGap:
+    return ReportedGap(gap.cause, *split_key(gap.key), gap.since_ns, gap.until_ns)
 
 
 def _in_batches(entries: list[Entry]) -> Iterator[Entry]:
@@ -169,7 +176,8 @@ class Writer:
         if gap := self._inherited.pop(entry.route, None):
             self._outbox.append(entry._replace(report=Report().gap(gap).encode()))
         if is_lost:
-            self._outbox.append(entry._replace(report=Report().gap(Gap("lost", None, self.now_ns)).encode()))
+            cause = "source" if self._plan.loss == "reject" else "lost"
+            self._outbox.append(entry._replace(report=Report().gap(Gap(cause, None, self.now_ns)).encode()))
         else:
             self._outbox.append(entry._replace(events=_events(entry.route, batch, meta, entry.device)))
         now_ns = self._store.clock.wall_ns
@@ -491,11 +499,12 @@ class _Run:
             for event in entry.events
             if event.time < _superseded_ns(entry, self._store.rewinds)
         ]
-        gaps = {(e.producer, gap.id): gap for _, e in entries if e.report for gap in report_gaps(e.report)}
-        self._outcome.gaps[name] = [gap for gap in gaps.values() if not gap.is_filled]
-        for stored_ns, entry in entries:
-            if entry.report and any(gap.is_filled for gap in report_gaps(entry.report)):
-                self._outcome.filled[name] = stored_ns
+        gaps: dict[tuple[bytes, int], Gap] = {}
+        for stored_ns, entry in (pair for pair in entries if pair[1].report):
+            until_ns = _superseded_ns(entry, self._store.rewinds)
+            report = entry.report if until_ns == NEVER else limit_report(entry.report, until_ns, stored_ns)
+            gaps |= {(entry.producer, gap.id): gap for gap in report_gaps(report)}
+        self._outcome.gaps[name] = [_reported(gap) for gap in gaps.values() if not gap.is_filled]
         for stored_ns, entry in entries if name == PROMPT else ():
             for event in entry.events:
                 self._outcome.record_result(event, stored_ns)

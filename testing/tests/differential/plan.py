@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cached_property
 from itertools import pairwise
+from math import inf
 from random import Random
 from typing import Final, Literal, NamedTuple
 
@@ -30,6 +31,8 @@ _CLOCK_ERROR_S_MAX: Final = HOUR_S
 _WRONG_DATE_S: Final = 400 * DAY_S
 #: For so long after each busy period, time passes second by second.
 WATCHED_S: Final = 30
+#: A writer reports its clock this long after an event.
+QUIET_S: Final = 6
 #: By so much a fault sets a clock back.
 STEP_S: Final = 100
 #: An origin without a maximum age holds its results back until it has been idle for eight days.
@@ -206,6 +209,18 @@ class Plan:
         steps: list[Reading | Fault | Rewind] = [*self.frame, *self.body, *self.rewinds]
         return sorted(steps, key=lambda step: step.at_s)
 
+    def readings(self, device: str) -> list[Reading]:
+        """Return what a device publishes, without tables."""
+        own = (step for step in self.steps if isinstance(step, Reading) and step.device == device)
+        return [reading for reading in own if reading.side < 2]
+
+    def outage(self, who: str) -> tuple[float, float]:
+        """Return when something is disconnected and reconnected, or infinity."""
+        faults = [step for step in self.steps if isinstance(step, Fault) and step.who == who]
+        begin_s = next((fault.at_s for fault in faults if fault.what == "disconnect"), inf)
+        ends = (fault.at_s for fault in faults if fault.what == "reconnect" and fault.at_s > begin_s)
+        return begin_s, next(ends, inf)
+
     def first_version(self, number: int) -> Consumer:
         """Return a consumer as it is deployed at the start."""
         if self.edit and self.edit.consumer == number:
@@ -243,21 +258,24 @@ class Plan:
         )
 
 
-def draw_plan(seed: int, *, in_mesh: bool, with_rewinds: bool = False, with_alarms: bool = False) -> Plan:
+def draw_plan(
+    seed: int, *, in_mesh: bool, with_rewinds: bool = False, with_alarms: bool = False, attempt: int = 0
+) -> Plan:
+    """:param attempt: selects another plan for the same seed"""
     drivers: tuple[Driver, ...] = ("gateway", "mesh", "link", "mesh", "mesh")
     if with_rewinds:
         # The wrong stages have no templates for gateway files.
         drivers = ("link", "mesh", "mesh", "mesh", "mesh")
     driver = drivers[seed % len(drivers)] if in_mesh else "engine"
-    return _Draw(seed, driver, with_rewinds=with_rewinds).plan(with_alarms=with_alarms)
+    return _Draw(seed, driver, attempt, with_rewinds=with_rewinds).plan(with_alarms=with_alarms)
 
 
 class _Draw:
-    def __init__(self, seed: int, driver: Driver, *, with_rewinds: bool = False) -> None:
+    def __init__(self, seed: int, driver: Driver, attempt: int, *, with_rewinds: bool = False) -> None:
         self.seed = seed
         self.with_rewinds = with_rewinds
         self.driver: Driver = driver
-        self.dice = dice = Random(f"{driver} {seed}")
+        self.dice = dice = Random(f"{driver} {seed}" + "+" * attempt)
         self.is_large = driver == "engine"
         layouts: list[Layout] = ["fleet", "fleet", "fleet", "own keys", "shared keys"]
         self.layout: Layout = dice.choice([*layouts, "source"])

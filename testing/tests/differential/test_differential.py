@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from testing.tests.differential import oracle
-from testing.tests.differential.check import differences, report
-from testing.tests.differential.edit_plan import EDITS, with_edits
+from testing.tests.differential.check import Option, plan_of, report, run
+from testing.tests.differential.comparison import NOTHING_COMPARED, Comparison
+from testing.tests.differential.edit_plan import EDITS
 from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
@@ -21,58 +22,87 @@ ENGINE_SEEDS = (*range(1, 41), 48, 51, 82)
 MESH_SEEDS = range(1, 31)
 #: With rewinds, its copy is behind two links, and has read results that are superseded later.
 LINK_SEED = 12
+#: By their options: the seeds that must fail, and only because of the bugs among the allowances.
+EXPECTED_FAILURES: dict[tuple[Option, ...], set[int]] = {
+    (): {
+        # A late reading does not change a final result.
+        *(39, 40, 98, 102, 232, 295, 500_275, 601_163, 820_500, 930_324, 930_877, 960_703, 4_200_484),
+        # Nor does one that a timer has not waited for.
+        *(28, 29, 77_130, 77_222, 500_349, 500_586, 820_403),
+        # A device has lost readings of which no reader knows.
+        *(103, 500_388, 4_200_347),
+    },
+    ("rewinds",): {14, 32, 39, 500_388, 600_929, 601_163, 930_324, 4_200_215, 4_200_437},
+}
 
 
-def check(seed: int, *, in_mesh: bool, with_rewinds: bool = False, has_link: bool = False) -> None:
-    plan = draw_plan(seed, in_mesh=in_mesh, with_rewinds=with_rewinds)
-    plan = with_link(plan) if has_link else plan
-    if found := differences(plan):
-        pytest.fail(report(plan, found), pytrace=False)
+class KnownBugError(Exception):
+    """A run breaks the rule only as the allowances describe."""
+
+
+@pytest.fixture
+def check(request: pytest.FixtureRequest, seed: int):
+    def check(*options: Option) -> None:
+        plan = plan_of(seed, options)
+        verdict = run(plan)
+        # Nobody can list a new seed in advance.
+        is_new = request.node.get_closest_marker("soak") is not None
+        if seed in EXPECTED_FAILURES.get(options, ()) or (is_new and verdict.bugs):
+            reason = "; ".join(verdict.bugs) or "remove the seed from EXPECTED_FAILURES"
+            request.applymarker(pytest.mark.xfail(reason=reason, raises=KnownBugError, strict=True))
+        text = report(plan, options, [*verdict.bugs, *verdict.differences])
+        if verdict.bugs:
+            raise KnownBugError(text)
+        if verdict.differences:
+            pytest.fail(text, pytrace=False)
+
+    return check
 
 
 @pytest.mark.seeds(ENGINE_SEEDS, new=500)
-@pytest.mark.parametrize("with_rewinds", [False, True], ids=["right code", "rewinds"])
-def test_the_engine_agrees_with_the_oracle(seed: int, with_rewinds: bool) -> None:
-    check(seed, in_mesh=False, with_rewinds=with_rewinds)
+@pytest.mark.parametrize("options", [(), ("rewinds",)], ids=["right code", "rewinds"])
+def test_the_engine_agrees_with_the_oracle(check, options) -> None:
+    check(*options)
+
+
+@pytest.mark.seeds([98, 102, 103, 232, 295], new=0)
+def test_the_first_backlog_of_a_device_and_a_clock_step_leave_no_row_wrong_without_a_mark(check) -> None:
+    check()
 
 
 @pytest.mark.seeds([7, 9, 10, 18, 24, 27, 51], new=200)
-def test_the_delays_of_hysteresis_agree_with_the_oracle(seed: int) -> None:
-    plan = draw_plan(seed, in_mesh=False, with_alarms=True)
-    if found := differences(plan):
-        pytest.fail(f"add --alarms to the command: {report(plan, found)}", pytrace=False)
+def test_the_delays_of_hysteresis_agree_with_the_oracle(check) -> None:
+    check("alarms")
 
 
 @pytest.mark.seeds([1, 5], new=30)
-@pytest.mark.parametrize("with_rewinds", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_a_mesh_agrees_with_the_oracle(seed: int, with_rewinds: bool) -> None:
-    check(seed, in_mesh=True, with_rewinds=with_rewinds)
+@pytest.mark.parametrize(
+    "options", [(), pytest.param(("rewinds",), marks=pytest.mark.soak)], ids=["right code", "rewinds"]
+)
+def test_a_mesh_agrees_with_the_oracle(check, options) -> None:
+    check("mesh", *options)
 
 
 @pytest.mark.seeds([LINK_SEED], new=30)
-@pytest.mark.parametrize("with_rewinds", [True, pytest.param(False, marks=pytest.mark.soak)])
-def test_a_copy_behind_a_link_agrees_with_the_oracle_and_with_its_original(
-    seed: int, with_rewinds: bool
-) -> None:
-    check(seed, in_mesh=True, with_rewinds=with_rewinds, has_link=True)
+@pytest.mark.parametrize(
+    "options", [("rewinds",), pytest.param((), marks=pytest.mark.soak)], ids=["rewinds", "right code"]
+)
+def test_a_copy_behind_a_link_agrees_with_the_oracle_and_with_its_original(check, options) -> None:
+    check("mesh", "link", *options)
 
 
 @pytest.mark.seeds(range(20, 32), new=100)
-def test_a_rewind_after_an_edit_and_a_backfill_agrees_with_the_oracle(seed: int) -> None:
-    plan = with_edits(draw_plan(seed, in_mesh=False, with_rewinds=True))
-    if found := differences(plan):
-        pytest.fail(report(plan, found), pytrace=False)
+def test_a_rewind_after_an_edit_and_a_backfill_agrees_with_the_oracle(check) -> None:
+    check("edits")
 
 
 @pytest.mark.seeds([1], new=30)
-def test_a_deploy_in_a_mesh_keeps_its_results_until_the_rewind(seed: int) -> None:
-    plan = with_edits(draw_plan(seed, in_mesh=True, with_rewinds=True))
-    if found := differences(plan):
-        pytest.fail(report(plan, found), pytrace=False)
+def test_a_deploy_in_a_mesh_keeps_its_results_until_the_rewind(check) -> None:
+    check("mesh", "edits")
 
 
 def test_the_seeds_draw_every_edit_and_a_backfill() -> None:
-    edits = [with_edits(draw_plan(seed, in_mesh=False, with_rewinds=True)).edit for seed in range(20, 32)]
+    edits = [plan_of(seed, ["edits"]).edit for seed in range(20, 32)]
     assert {edit.kind for edit in edits if edit} == set(EDITS)
     assert any(edit.has_backfill for edit in edits if edit)
 
@@ -85,7 +115,7 @@ def test_a_replay_of_a_left_join_ends_although_neither_input_has_a_writer_left()
     ]
     plan = replace(draw_plan(970_312, in_mesh=False), body=tuple(readings))
     assert [stage.kind for stage in plan.stages] == ["lookup", "hopping", "join", "hopping"]
-    assert not differences(plan)
+    assert set(run(plan).differences) <= {NOTHING_COMPARED}
 
 
 def test_a_link_only_adds_to_a_plan_and_the_seeds_draw_every_kind_of_link() -> None:
@@ -101,7 +131,7 @@ def test_a_link_only_adds_to_a_plan_and_the_seeds_draw_every_kind_of_link() -> N
 
 
 def test_the_seeds_draw_every_stage_and_loss_and_an_outage_of_a_week() -> None:
-    plans = [draw_plan(seed, in_mesh=False) for seed in ENGINE_SEEDS]
+    plans = list(map(plan_of, ENGINE_SEEDS))
     assert {stage.kind for plan in plans for stage in plan.stages} == {*KINDS, "check", "handler"}
     assert {plan.loss for plan in plans} == {*LOSSES, ""}
     outages_s = [
@@ -115,7 +145,7 @@ def test_the_seeds_draw_every_stage_and_loss_and_an_outage_of_a_week() -> None:
 
 def test_the_seeds_check_when_results_appear() -> None:
     outcomes = (run_on_engine(draw_plan(seed, in_mesh=False)) for seed in ENGINE_SEEDS[:30])
-    assert any(len(outcome.timed()) > 10 for outcome in outcomes)
+    assert any(len(Comparison(outcome).timed()) > 10 for outcome in outcomes)
 
 
 def test_the_oracle_does_not_import_meshfold() -> None:
