@@ -360,7 +360,8 @@ class Rewinder:
         state.task.restore_unchanged()
         state.recorder.repeat_acceptance()
         state.head.rewind = None
+        # A rebuild restores the announcers, which then do not know the origins that the replay has reported.
+        state.head.epoch_seed = state.head.state_id + rewind.began_ns.to_bytes(8)
         if not rewind.is_silent:
-            state.head.epoch_seed = state.head.state_id
             state.commands.gaps.remove_late(rewind.since_ns or 0, NEVER)
         self._restart(offset)

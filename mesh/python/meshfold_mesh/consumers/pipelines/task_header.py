@@ -61,7 +61,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
     #: See `TaskProgress`.
     recomputed_ns: int = NEVER
     is_recomputing: bool = False
-    #: It changes at the end of a rewind, when the task knows all origins that it still has.
+    #: It changes at the end of a rewind or a rebuild, when the task knows all origins that it still has.
     epoch_seed: bytes = b""
     #: Whether it has to know the times of its unread input, and the routes for which its results wait.
     is_replaying: bool = False
