@@ -19,7 +19,7 @@ _BOUNDED: Final = (*STATELESS, "handler", "join", "lookup", "sample", *TIME_WIND
 DISK_LOSSES: Final = ("retire", "replace", "restore")
 #: By loss: the causes of its gaps.
 CAUSES: Final = {
-    "lose": ("lost",),
+    "lose": ("lost", "input_lost"),
     "dead letter": ("dead_letter",),
     "reject": ("source",),
     "omit row": ("dropped",),
@@ -28,7 +28,7 @@ CAUSES: Final = {
     "overstay": ("offline", "behind"),
     "retire": ("retired",),
     "replace": ("retired",),
-    "restore": ("lost", "repeat"),
+    "restore": ("lost", "input_lost", "repeat"),
 }
 
 
