@@ -289,7 +289,7 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
     store = StoreState(summary).with_config({"sync_interval": 120 * 10**9})
     detail, fix = assess_store({"cluster": "c"}, store)
     assert "sync_interval 120s" in detail and all(
-        word in fix for word in ("--replicas 3", "1s or always", "strict")
+        word in fix for word in ("--replicas 3", "to always", "strict")
     )
     assert "NATS servers" in assess_store({}, StoreState(TransportTimeout("no leader")))[1]
     replicated = structs.replace(summary, replicas=3)
