@@ -7,6 +7,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -19,6 +20,7 @@ from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoint
 from meshfold_mesh.consumers.failover.handover import ClaimedTask
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
+from meshfold_mesh.voter.store.sole_pipelines import SolePipelines
 
 pytestmark = pytest.mark.slow
 
@@ -83,17 +85,13 @@ async def test_a_rolling_deploy_and_its_rollback_repeat_no_result(plant: Plant) 
     await mesh.stop("w1")
     kept_bytes = await changelog_bytes(plant)
 
-    # Without failover, each node is a consumer of its own.
+    # The second node fetches its copy, too, but may not publish the same results.
     await plant.deploy(ON_DISK, "w2")
-    await plant.has([100, 120, 123, 4123, 54_123, 54_123])
-    await mesh.advance(3)
+    await mesh.advance(10)
     assert await changelog_bytes(plant) < kept_bytes
-    await plant.is_well()
-    assert await listed(plant) == [("w1", False, 0), ("w2", False, 0)]
-    assert not (await mesh.status()).warnings
-    await mesh.restart("w1")
-    await mesh.advance(1)
-    assert "the results of sums are published more than once" in str((await mesh.status()).warnings)
+    assert "the pipeline sums on w1 has the same inputs" in await problems(plant)
+    assert [row[:2] for row in await listed(plant)] == [("w1", False), ("w2", False)]
+    assert plant.results == [100, 120, 123, 4123, 54_123]
 
 
 async def test_a_node_that_was_cut_off_during_the_move_does_not_run_it_too(plant: Plant) -> None:
@@ -121,9 +119,12 @@ async def test_a_node_that_was_cut_off_during_the_move_does_not_run_it_too(plant
 
 
 async def test_of_several_disks_the_newest_checkpoint_moves(plant: Plant) -> None:
-    await plant.workers(ON_DISK, ON_DISK)
+    # Below format level 5, the voters admit both.
+    with patch.object(SolePipelines, "_rivals", lambda *_: iter(())):
+        await plant.workers(ON_DISK, ON_DISK)
     await plant.store([100])
     await plant.has([100, 100])
+    assert "the results of sums are published more than once" in str((await plant.mesh.status()).warnings)
     await plant.mesh.stop("w1")
     await plant.store([20])
     await plant.has([100, 100, 120])

@@ -8,6 +8,7 @@ from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import Sink, Source
+from meshfold_mesh.connectors.claimed_keys import ClaimedKeys
 from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.sink_runner import SinkDefinition
@@ -18,10 +19,12 @@ from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.live import Bridge
+from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.report import ConnectorRow
 from meshfold_mesh.rpc.election import Election
+from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.rpc.write_server import WriteServer
 
 __all__ = ("ConnectorRegistry",)
@@ -47,7 +50,11 @@ class ConnectorRegistry:
         share: Callable[[Route[Any]], Bridge],
         write_servers: Mapping[str, WriteServer],
         election: Callable[[str], Election],
+        voters: VoterClient,
+        policy_sync: PolicySync,
     ) -> None:
+        self._voters = voters
+        self._policy_sync = policy_sync
         self._me = me
         self._trust = trust
         self._scope = scope
@@ -107,6 +114,7 @@ class ConnectorRegistry:
             source=source,
             options=options,
             route_keys=next(known_keys, SourceKeys()),
+            claimed_keys=ClaimedKeys(self._me, self._voters, self._policy_sync, options),
             election=election,
             earlier=EarlierRuns(self._me, self._routes, shares[0].writer) if may_repeat else None,
         )

@@ -8,6 +8,7 @@ from typing import Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.ports.connectors import CollectsReadings, Setup, Source, TakesSetpoints
+from meshfold_mesh.connectors.claimed_keys import ClaimedKeys
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.read_progress import BACKLOG_READINGS, ReadProgress
 from meshfold_mesh.connectors.runner import OPEN_S, ConnectorRunner
@@ -46,6 +47,7 @@ class SourceRunner(ConnectorRunner):
         source: Source,
         options: SourceOptions,
         route_keys: SourceKeys,
+        claimed_keys: ClaimedKeys,
         election: Election | None,
         earlier: EarlierRuns | None,
     ) -> None:
@@ -56,6 +58,7 @@ class SourceRunner(ConnectorRunner):
         self._source = source
         self.options = options
         self.route_keys = route_keys
+        self._claimed_keys = claimed_keys
         self._progress = ReadProgress(source, self._loop.time)
         self._store = SourceStore(
             graph=me.graph,
@@ -65,6 +68,7 @@ class SourceRunner(ConnectorRunner):
             tally=self._tally,
             progress=self._progress,
             earlier=earlier,
+            taken_keys=claimed_keys.taken,
         )
         self._setup = Setup(self.name, self._client, self.route)
         self._problems = me.graph.problems.part(self._what, self._redact)
@@ -90,6 +94,7 @@ class SourceRunner(ConnectorRunner):
             self.route_keys.add(self.name)
             scope.defer(partial(self.route_keys.remove, self.name))
             scope.defer(partial(self._problems.clear, "keys", stopped=True))
+            scope.defer(partial(self._problems.clear, "taken keys", stopped=True))
             if store.read_ns:
                 await self._mark_gap("the source did not run")
             setpoints = None
@@ -142,6 +147,7 @@ class SourceRunner(ConnectorRunner):
             self._listens = False
             began_s = loop.time()
             next_s = self._scope.tick.after(self.options.linger_s)
+            await self._claimed_keys.claim(readings.items)
             await self._store.prepare(readings, self._scope)
             await self._store.save(readings, is_stamped=getattr(source, "stamps_readings", False))
             self.route_keys.record(self.name, readings.items)
@@ -196,6 +202,17 @@ class SourceRunner(ConnectorRunner):
             )
         else:
             self._problems.clear("keys")
+        if taken := self._claimed_keys.taken:
+            key, node = next(iter(taken.items()))
+            self._problems.report(
+                "taken keys",
+                f"it rejects the readings of {len(taken)} keys that other nodes publish on {self.route.text},"
+                f" such as {key!r:.100} of {node}",
+                fix="give each source its own route or keys, or both the same name and failover=True."
+                f" If the key has moved here, restart or retire {node}",
+            )
+        else:
+            self._problems.clear("taken keys")
         if refused := self._tally["refused"]:
             self._problems.report(
                 "refused",

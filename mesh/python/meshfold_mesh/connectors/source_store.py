@@ -7,7 +7,7 @@ their ids. None of those events is sent before the transaction commits.
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from typing import Any, Final, Literal, Unpack
 
 import msgspec
@@ -65,6 +65,7 @@ class SourceStore:
     :param shares: the publishers of its route and of the two companion routes
     :param tally: counts the readings that were `published`, `repeated`, `refused` or `not_good`
     :param earlier: if the source may deliver readings again that the broker has
+    :param taken_keys: by key, the other node that publishes it
     """
 
     def __init__(
@@ -77,7 +78,9 @@ class SourceStore:
         tally: Counter[str],
         progress: ReadProgress,
         earlier: EarlierRuns | None,
+        taken_keys: Mapping[str, str],
     ) -> None:
+        self._taken_keys = taken_keys
         self._progress = progress
         self._graph = graph
         self._committer = committer
@@ -263,6 +266,7 @@ class SourceStore:
         if None in self.qualities.not_good and any(item.key is not None for item in readings.items):
             del self.qualities.not_good[None]
             changes.append(QualityChange(None, "good", "", now_ns))
+        self._valid_keys.difference_update(self._taken_keys)
         remaining = iter(readings.items)
         while True:
             run, other = self._admit(remaining, now_ns)
@@ -329,6 +333,8 @@ class SourceStore:
     def _check_key(self, key: str | None) -> None:
         if not is_valid_key(key):
             raise WiringError(_INVALID_KEY, item="key")
+        if key is not None and (node := self._taken_keys.get(key)):
+            raise WiringError(f"a source on {node} already publishes its key on this route", item="key")
         if len(self._valid_keys) >= TAGS_MAX:
             self._valid_keys.clear()
         self._valid_keys.add(key)
@@ -411,7 +417,9 @@ class SourceStore:
         return time_ns if time_ns and time_ns > self.read_ns else now_ns
 
     async def _reject(self, reading: Reading, reason: str) -> None:
-        self._origins.record_rejected(reading)
+        # The results of another node's key lack nothing.
+        if not (isinstance(reading.key, str) and reading.key in self._taken_keys):
+            self._origins.record_rejected(reading)
         payload = ascii(reading.value).encode() if reading.raw is None else reading.raw
         record = RefusedRecord(
             self._options.name, _printable(reason), payload[:PAYLOAD_BYTES_MAX], len(payload)

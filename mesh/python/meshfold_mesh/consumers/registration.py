@@ -10,12 +10,13 @@ from typing import Final, NoReturn
 import msgspec
 
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
-from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader
+from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader, WiringError
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.runner import RunContext, TaskRunner
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_REGISTER,
     OUTPUTS_MAX,
+    SECOND_NODE,
     TASK_PROGRESS,
     ConsumerCommand,
     RegisterTask,
@@ -65,11 +66,19 @@ class Registration:
         self._awaits_upstream_since: float | None = None
         self._is_due = asyncio.Event()
         self._reasons: set[bytes] = set()
+        #: why the voters do not let the task run on this node
+        self._refusal: WiringError | None = None
 
     async def begin(self, runner: TaskRunner) -> None:
-        """Report a run from now on. In the first one, and under a new lease, wait a moment for a command."""
+        """Report a run from now on. In the first one, and under a new lease, wait a moment for a command.
+
+        :raises WiringError: if another node publishes the same results
+        :raises MeshfoldError: after that, the errors of `report`
+        """
         self._runner = runner
         runner.request_report = self._request_report
+        if self._refusal is not None:
+            await self.report()
         is_pending = self.command is not None and self.command.id != runner.commands.seek.id
         if self._context.me.context.standalone:
             self._token = runner.checkpoints.token
@@ -92,7 +101,12 @@ class Registration:
         elif runner.checkpoints.has_retired_runners:
             # Such a node may have replaced the record, or added those of other tasks.
             self._is_due.set()
+        self._require_admitted()
         self._check_inputs()
+
+    def _require_admitted(self) -> None:
+        if self._refusal is not None:
+            raise self._refusal.with_traceback(None)
 
     def _request_report(self, reason: bytes) -> None:
         if reason not in self._reasons:
@@ -114,9 +128,10 @@ class Registration:
             self._report_superseded(self._final, is_superseded=False)
 
     async def apply_commands(self, runner: TaskRunner) -> NoReturn:
-        """Apply each command to a run exactly once, until cancelled."""
+        """Apply each command to a run exactly once, until it is cancelled or refused as in `begin`."""
         while True:
             self._has_command.clear()
+            self._require_admitted()
             if (command := self.command) is not None and command.id != runner.commands.seek.id:
                 if not runner.can_apply(command, self._received_s):
                     await asyncio.sleep(APPLY_POLL_S)
@@ -138,7 +153,15 @@ class Registration:
             command=AppliedCommands.of(runner.checkpoints.state.parts).seek,
         )
         encoded = TASK_PROGRESS.encode(progress)
-        return RegisterTask(task.name.consumer, task.name.task, task.kind, runner.checkpoints.token, encoded)
+        token = runner.checkpoints.token
+        # Each node has its own events on a local route.
+        is_sole = (
+            task.kind == "pipeline" and not token and task.inputs and not any(r.local for r in task.inputs)
+        )
+        stored = {route.address for route in task.outputs if is_sole and route.is_durable and not route.local}
+        return RegisterTask(
+            task.name.consumer, task.name.task, task.kind, token, encoded, sorted(stored)[:OUTPUTS_MAX]
+        )
 
     async def _report_regularly(self) -> None:
         quiet_s = 0.0
@@ -180,7 +203,17 @@ class Registration:
             if (request := self._request()) is None:
                 return
             asked_s = self._scope.loop.time()
-            answer = await self._context.voters.ask(CONSUMER_REGISTER, request)
+            try:
+                answer = await self._context.voters.ask(CONSUMER_REGISTER, request)
+            except WiringError as error:
+                if error.fields.get("because") != SECOND_NODE:
+                    raise
+                self._refusal = error
+                self._reported = request
+                self._has_command.set()
+                self._was_answered.set()
+                return
+            self._refusal = None
             self._reported = request
             self._context.log.supersessions.learn(answer.supersessions)
             if request.token == self._token:

@@ -23,6 +23,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.registration import Registration
 from meshfold_mesh.consumers.repair import discard_if_requested, is_repairable, is_state_loss
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.protocol.consumers import SECOND_NODE
 
 __all__ = ("WAIT_S", "TaskSupervisor", "is_transient")
 
@@ -156,7 +157,7 @@ class TaskSupervisor(ABC):
 
     def _report_failure(self, error: MeshfoldError, pause_s: float = 0.0) -> None:
         self._problem_until = self._scope.loop.time() + pause_s + RECOVERED_S
-        cannot_start = isinstance(error, GrantDenied) or error.fields.get("because") == "start"
+        cannot_start = isinstance(error, GrantDenied) or error.fields.get("because") in ("start", SECOND_NODE)
         self._scope.report(
             self.definition.name.election,
             self.problem_of(error),
@@ -192,6 +193,9 @@ class TaskSupervisor(ABC):
             self._scope.record_exception(
                 f"the start of {self.definition.name.text}", error.__cause__ or error
             )
+            self._start_failed(error)
+            return WAIT_S
+        if error.fields.get("because") == SECOND_NODE:
             self._start_failed(error)
             return WAIT_S
         if error.fields.get("waits"):

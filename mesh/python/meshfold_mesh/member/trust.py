@@ -148,6 +148,14 @@ class MeshTrust:
             for capability in grant.capabilities
         )
 
+    def is_retired_tag(self, tag: bytes) -> bool:
+        """On a voter, return whether a node that was a member is retired."""
+        members = self.directory.recorded
+        if members is None or tag in self.known_voters.by_tag:
+            return False
+        # A retired member may have been removed since.
+        return (node := members.by_tag(tag)) is None or self.is_retired(node)
+
     def is_shreddable(self, route: Route[Any]) -> bool:
         """Return whether the rules make a route shreddable, as far as this node knows the policy."""
         return self.policy.record.epochs.outside(route.addr.tokens)

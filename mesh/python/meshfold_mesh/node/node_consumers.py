@@ -215,5 +215,7 @@ class NodeConsumers:
                 share=self._routes.share,
                 write_servers=session.bridges.write_servers,
                 election=self._lifecycle.election,
+                voters=session.voter_client,
+                policy_sync=session.policy_sync,
             )
             return reporter.connectors

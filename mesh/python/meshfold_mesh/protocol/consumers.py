@@ -12,7 +12,7 @@ import msgspec
 from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import FIRST_LEVEL, Codec, EarlierShape
 from meshfold_mesh.protocol.access import (
     Access,
     ControlsConsumer,
@@ -28,7 +28,7 @@ from meshfold_mesh.protocol.access import (
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Name, Text
 from meshfold_mesh.protocol.gaps import TaskGaps
-from meshfold_mesh.protocol.paging import Page
+from meshfold_mesh.protocol.paging import Page, RouteName
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.supersessions import (
     NEVER,
@@ -57,6 +57,7 @@ __all__ = (
     "LETTERS_SHOWN_MAX",
     "OUTPUTS_MAX",
     "RETRYING",
+    "SECOND_NODE",
     "TASKS_SHOWN_MAX",
     "TASK_PROGRESS",
     "AcceptGaps",
@@ -100,6 +101,8 @@ INPUTS_MAX: Final = 64
 OUTPUTS_MAX: Final = 64
 #: The entry of `RunningTask.counters` that is 1 while the task retries its function or its connection.
 RETRYING: Final = "retrying"
+#: The field `because` of the error for a pipeline whose results another node publishes.
+SECOND_NODE: Final = "second node"
 
 ConsumerKind: TypeAlias = Literal["handler", "pipeline", "sink", "queue"]
 #: `seek_backward` is a rewind.
@@ -223,9 +226,7 @@ class TaskProgress(Record, frozen=True):
 TASK_PROGRESS: Final = Codec("consumer.progress", TaskProgress)
 
 
-class RegisterTask(ChangeRequest, frozen=True):
-    """The query `consumer_register`: the sender runs a task, or was the last node to run it."""
-
+class _RegisterTaskOfLevel3(ChangeRequest, frozen=True):
     name: ElectionName
     task: _Task
     kind: ConsumerKind
@@ -233,6 +234,13 @@ class RegisterTask(ChangeRequest, frozen=True):
     token: Count
     #: a `TaskProgress` as MessagePack, so that a later version may add fields
     progress: Annotated[bytes, msgspec.Meta(max_length=96 * 1024)]
+
+
+class RegisterTask(_RegisterTaskOfLevel3, frozen=True):
+    """The query `consumer_register`: the sender runs a task, or was the last node to run it."""
+
+    #: of a pipeline without failover: the stored outputs that no other node may compute from the same inputs
+    sole_outputs: Annotated[list[RouteName], msgspec.Meta(max_length=OUTPUTS_MAX)] = []
 
 
 class SetTasks(ChangeRequest, frozen=True):
@@ -256,6 +264,11 @@ class MoveTask(ChangeRequest, frozen=True):
     #: with the token of the sender's lease
     task: RegisterTask
     #: `nowhere` means that the sender deletes the checkpoint on its disk
+    to: Literal["broker", "disk", "nowhere"]
+
+
+class _MoveTaskOfLevel3(ChangeRequest, frozen=True):
+    task: _RegisterTaskOfLevel3
     to: Literal["broker", "disk", "nowhere"]
 
 
@@ -510,6 +523,8 @@ CONSUMER_REGISTER: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    request_since=5,
+    earlier_requests=[EarlierShape(FIRST_LEVEL, _RegisterTaskOfLevel3)],
     access=Access(
         When("token", OnConsumer("name")),
         UsesStore(Derived("the inputs in `progress`", _inputs_of)),
@@ -545,6 +560,8 @@ CONSUMER_MOVE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=True,
+    request_since=5,
+    earlier_requests=[EarlierShape(FIRST_LEVEL, _MoveTaskOfLevel3)],
     access=Access(
         OnConsumer("task.name"),
         UsesStore(Derived("the inputs in `task`", lambda move: _inputs_of(move.task))),

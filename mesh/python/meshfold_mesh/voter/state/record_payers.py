@@ -41,6 +41,7 @@ RECORD_KINDS: Final = {
     "durable/writer/": RecordKind(Payer.ACCOUNT, "`record_bytes`"),
     "durable/groups/": RecordKind(Payer.ACCOUNT, "`record_bytes`"),
     "durable/consumer/": RecordKind(Payer.ACCOUNT, "`consumers` and `record_bytes`"),
+    "durable/keys/": RecordKind(Payer.ACCOUNT, "`record_bytes`"),
     "durable/superseded/": RecordKind(Payer.ACCOUNT, "the records of its rewinds"),
     "durable/cut_offs/": RecordKind(Payer.PARENT, "one for each writer of a durable route"),
     "durable/recomputing/": RecordKind(Payer.PARENT, "one for each mirror"),

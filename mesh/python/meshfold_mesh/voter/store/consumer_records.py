@@ -84,6 +84,7 @@ from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.downstream import ConsumerKey, ConsumerTopology
 from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
+from meshfold_mesh.voter.store.sole_pipelines import SolePipelines
 from meshfold_mesh.voter.store.store_catalog import PREFIX, TASK_RECORD, StoreCatalog, TaskRecord, task_key
 from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
 from meshfold_security import Identity
@@ -156,6 +157,7 @@ class ConsumerRecords:
         self._store_statement = store_statement
         self._request_work = request_work
         self._changing_commands = asyncio.Lock()
+        self._sole = SolePipelines(trust, log, catalog)
         handlers.serve(CONSUMER_REGISTER, self._register)
         handlers.serve(CONSUMER_PENDING, self._pending)
         handlers.serve(CONSUMER_TASKS, self._set_tasks)
@@ -222,8 +224,8 @@ class ConsumerRecords:
         record = self._checked(sender, query)
         key = task_key(record.name, "" if record.token else record.node, record.task)
         known = await self._log.get(TASKS + key)
-        is_behind = known is not None and TASK_RECORD.decode(known.value).token > record.token
-        if is_behind and not self._has_newest_lease(record):
+        previous = None if known is None else TASK_RECORD.decode(known.value)
+        if previous is not None and previous.token > record.token and not self._has_newest_lease(record):
             # Another node has taken over.
             return PendingCommand(None)
         was_rewound = key in self._catalog.rewound_tasks
@@ -233,7 +235,11 @@ class ConsumerRecords:
                 await self._supersede(key, record)
         value = TASK_RECORD.encode(record)
         if known is None or known.value != value:
-            with self._quotas.reserved((f"consumer/{key}", value)):
+            self._request_work.add(sender, INPUT_WORK * len(query.sole_outputs))
+            with (
+                self._sole.admitted(record, previous, query.sole_outputs),
+                self._quotas.reserved((f"consumer/{key}", value)),
+            ):
                 await self._log.put(TASKS + key, value)
         async with self._changing_commands:
             if record.token:
@@ -265,12 +271,7 @@ class ConsumerRecords:
 
     def _is_retired(self, record: TaskRecord) -> bool:
         """Return whether the node that has last reported a task is retired."""
-        members = self._trust.directory.recorded
-        tag = bytes.fromhex(record.node_id)
-        if members is None or tag in self._trust.known_voters.by_tag:
-            return False
-        # A retired member may have been removed since.
-        return (node := members.by_tag(tag)) is None or self._trust.is_retired(node)
+        return self._trust.is_retired_tag(bytes.fromhex(record.node_id))
 
     async def _remove_invented(self, running: TaskRecord) -> None:
         """Remove the tasks that retired nodes have registered, and that a running version does not have."""

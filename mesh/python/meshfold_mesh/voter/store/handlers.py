@@ -106,6 +106,7 @@ from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
 from meshfold_mesh.voter.store.declaration_handlers import DeclarationHandlers
 from meshfold_mesh.voter.store.expired_writers import ExpiredWriters, record_offline_writers
 from meshfold_mesh.voter.store.group_members import GroupMembers
+from meshfold_mesh.voter.store.key_claims import KeyClaims
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
 from meshfold_mesh.voter.store.listing import StoredRoutes
@@ -207,6 +208,7 @@ class StoreHandlers:
         self.stream_changes = StreamChanges(self._catalog, self._declarations.changing)
         LimitHandlers(handlers, self._catalog, self._streams, self._gauge)
         ChangeHandlers(handlers, self._catalog, self._streams)
+        KeyClaims(handlers, trust, log, self._quotas, self._request_work)
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_DRY_RUN, self.dry_run)
         handlers.serve(DURABLE_FOLLOW, self.follow)

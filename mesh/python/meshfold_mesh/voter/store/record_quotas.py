@@ -31,6 +31,7 @@ from meshfold_mesh.voter.state.record_payers import Payer, kind_of
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.store_catalog import (
     GROUPS_RECORD,
+    KEYS_RECORD,
     LIVE,
     PREFIX,
     ROUTE_RECORD,
@@ -85,6 +86,8 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
     if kind == "superseded":
         address, _, account = name.rpartition("/")
         return [_Charge(account, "site rewinds" if is_mirror(address) else "rewinds", len(key) + len(value))]
+    if kind == "keys":
+        return [_Charge(member_of(KEYS_RECORD.decode(value).node), "bytes", len(key) + len(value))]
     if kind == "consumer":
         task = TASK_RECORD.decode(value)
         member = member_of(task.node)

@@ -10,6 +10,7 @@
 | `cut_offs/ADDRESS/TAG` | the entries of such a node that were rejected |
 | `groups/ADDRESS/TAG` | the producer groups that such a node has joined |
 | `superseded/ADDRESS/ACCOUNT`, `recomputing/ADDRESS` | see `SupersessionRecords` |
+| `keys/ADDRESS NODE SOURCE` | see `KeyClaims` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `voter/TAG` | a voter that has stored entries of its own |
 | `revoked/ITEM` | when a link of a grant or a key was revoked |
@@ -52,6 +53,7 @@ from meshfold_security.grant_store import Policy
 
 __all__ = (
     "GROUPS_RECORD",
+    "KEYS_RECORD",
     "LIVE",
     "PREFIX",
     "ROUTE_RECORD",
@@ -60,6 +62,7 @@ __all__ = (
     "WRITER_RECORD",
     "GroupMembership",
     "GroupsRecord",
+    "KeysRecord",
     "RouteRecord",
     "StoreCatalog",
     "StreamHead",
@@ -229,6 +232,22 @@ class GroupsRecord(msgspec.Struct, frozen=True):
 
 
 GROUPS_RECORD: Final = Codec("control.producer_groups", GroupsRecord)
+
+
+class KeysRecord(msgspec.Struct, frozen=True):
+    """The keys that a source has claimed on a route. See `KeyClaims`."""
+
+    node: str
+    tag: bytes
+    failover: bool
+    #: the last run of its node that has claimed any
+    incarnation: bytes
+    #: the joined digests of those of that run, and of the others
+    keys: bytes
+    earlier_keys: bytes
+
+
+KEYS_RECORD: Final = VersionedCodec("control.source_keys", KeysRecord, since=5)
 
 
 class TaskRecord(msgspec.Struct, frozen=True):
