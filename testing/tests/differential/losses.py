@@ -19,7 +19,7 @@ _BOUNDED: Final = (*STATELESS, "handler", "join", "lookup", "sample", *TIME_WIND
 DISK_LOSSES: Final = ("retire", "replace", "restore")
 #: By loss: the causes of its gaps.
 CAUSES: Final = {
-    "lose": ("lost", "input_lost"),
+    "lose": ("lost", "input_lost", "before_start"),
     "dead letter": ("dead_letter",),
     "reject": ("source",),
     "omit row": ("dropped",),
