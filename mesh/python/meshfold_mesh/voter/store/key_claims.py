@@ -24,8 +24,9 @@ from meshfold_mesh.protocol.source_keys import (
 )
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.voter.store.keys_record import KEYS_RECORD, KeysRecord
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
-from meshfold_mesh.voter.store.store_catalog import KEYS_RECORD, PREFIX, KeysRecord
+from meshfold_mesh.voter.store.store_catalog import PREFIX
 from meshfold_security import Identity
 
 __all__ = ("KeyClaims",)

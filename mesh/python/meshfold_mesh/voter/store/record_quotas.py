@@ -29,9 +29,9 @@ from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
 from meshfold_mesh.voter.state.record_payers import Payer, kind_of
 from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.store.keys_record import KEYS_RECORD
 from meshfold_mesh.voter.store.store_catalog import (
     GROUPS_RECORD,
-    KEYS_RECORD,
     LIVE,
     PREFIX,
     ROUTE_RECORD,

@@ -10,7 +10,6 @@
 | `cut_offs/ADDRESS/TAG` | the entries of such a node that were rejected |
 | `groups/ADDRESS/TAG` | the producer groups that such a node has joined |
 | `superseded/ADDRESS/ACCOUNT`, `recomputing/ADDRESS` | see `SupersessionRecords` |
-| `keys/ADDRESS NODE SOURCE` | see `KeyClaims` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `voter/TAG` | a voter that has stored entries of its own |
 | `revoked/ITEM` | when a link of a grant or a key was revoked |
@@ -53,7 +52,6 @@ from meshfold_security.grant_store import Policy
 
 __all__ = (
     "GROUPS_RECORD",
-    "KEYS_RECORD",
     "LIVE",
     "PREFIX",
     "ROUTE_RECORD",
@@ -62,7 +60,6 @@ __all__ = (
     "WRITER_RECORD",
     "GroupMembership",
     "GroupsRecord",
-    "KeysRecord",
     "RouteRecord",
     "StoreCatalog",
     "StreamHead",
@@ -232,22 +229,6 @@ class GroupsRecord(msgspec.Struct, frozen=True):
 
 
 GROUPS_RECORD: Final = Codec("control.producer_groups", GroupsRecord)
-
-
-class KeysRecord(msgspec.Struct, frozen=True):
-    """The keys that a source has claimed on a route. See `KeyClaims`."""
-
-    node: str
-    tag: bytes
-    failover: bool
-    #: the last run of its node that has claimed any
-    incarnation: bytes
-    #: the joined digests of those of that run, and of the others
-    keys: bytes
-    earlier_keys: bytes
-
-
-KEYS_RECORD: Final = VersionedCodec("control.source_keys", KeysRecord, since=5)
 
 
 class TaskRecord(msgspec.Struct, frozen=True):
