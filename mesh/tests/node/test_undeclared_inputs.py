@@ -110,3 +110,25 @@ async def test_a_link_declares_what_it_has_received_or_accepts_by_name(
     for name, route in inputs.items():
         office.on(route, name=name)(ignore)
     assert await warned(simulated_mesh) == {name for name in inputs if name.startswith("wrong")}
+
+
+@pytest.mark.parametrize("longer", ["400d", "36500d", "forever"])
+async def test_a_consumer_that_declares_a_longer_retention_is_named_until_that_applies(
+    simulated_mesh: SimulatedMesh, longer: str
+) -> None:
+    mesh = simulated_mesh
+    meter, office = await mesh.start("meter", "office")
+    power = stored("meter/power/wh")
+    await meter.publish(power, 5, until="broker")
+    office.on(power.with_options(retention="1h"), name="alarms")(ignore)
+    office.on(power.with_options(retention=longer), name="bills")(ignore)
+    await mesh.advance(10)
+    (warning,) = (await mesh.status()).warnings
+    assert f'bills declares meter/power/wh with retention="{longer}"' in str(warning)
+    await mesh.command(f"route retention meter/power/wh --for {longer} --yes")
+    await mesh.advance(40)
+    assert not (await mesh.status()).warnings
+    meter = await mesh.restart("meter")
+    await meter.publish(power.with_options(retention=longer), 6, until="broker")
+    await mesh.skip("3d")
+    assert (await office.history(power)).values == [5, 6]

@@ -17,6 +17,7 @@ from meshfold_native import RouteBase
 
 __all__ = (
     "LAZY_BYTES_MAX",
+    "RETENTION_S_MAX",
     "UNBOUNDED_NS",
     "Route",
     "Secrecy",
@@ -33,7 +34,9 @@ Secrecy = Literal["sealed", "group", "none"]
 UNBOUNDED_NS: Final = 2**63 - 1
 #: The largest `lazy_bytes`.
 LAZY_BYTES_MAX: Final = 256 * 1024**3
-_RETENTION_S_MAX: Final = 366 * 86_400
+#: The longest `retention`, besides `forever`.
+RETENTION_S_MAX: Final = 100 * 366 * 86_400
+_MAX_AGE_S_MAX: Final = 366 * 86_400
 _LINGER_S_MAX: Final = 3600
 _RETENTION_BYTES: Final = range(2**20, 2**50 + 1)
 _RETENTION_EVENTS: Final = range(1, 2**63)
@@ -481,7 +484,7 @@ def max_age_ns(max_age: Duration | None) -> int | None:
     if max_age == "unbounded":
         return UNBOUNDED_NS
     seconds = to_seconds(max_age, "max_age")
-    if not 0 <= seconds <= _RETENTION_S_MAX:
+    if not 0 <= seconds <= _MAX_AGE_S_MAX:
         fix = 'use a duration of at most a year, or "unbounded"'
         raise WiringError(f"max_age cannot be {max_age!r}", fix=fix, item="max_age")
     return round(seconds * 1e9)
@@ -553,10 +556,10 @@ def _retention_text(retention: Duration | None) -> str | None:
     if retention == "forever":
         return "forever"
     seconds = to_seconds(retention, "retention")
-    if not 0 < seconds <= _RETENTION_S_MAX:
+    if not 0 < seconds <= RETENTION_S_MAX:
         raise WiringError(
             f"retention cannot be {retention!r}",
-            fix='use a duration of at most 366 days, or "forever"',
+            fix='use a duration of at most 100 years, or "forever"',
             item="retention",
         )
     return retention if isinstance(retention, str) else f"{math.ceil(seconds)}s"

@@ -1,26 +1,34 @@
 """Compares the routes that a node reads with their declarations.
 
 It reports a problem if the node reads a durable route as a live one, or a live route as a durable one. It
-warns of a consumer whose input nothing declares.
+warns of a consumer whose input nothing declares, or is retained for less time than the consumer declares.
 
 The node looks up the declaration of each route that it starts to read. It repeats the query only while the
-route has no declaration or has this problem, so a mesh without a mismatch has no ongoing cost.
+route has no declaration or one of these problems, so a mesh without a mismatch has no ongoing cost.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.durations import to_seconds
 from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.address import Address
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.declarations import DECLARATION_FIND, FindDeclaration
+from meshfold_mesh.protocol.declarations import (
+    DECLARATION_FIND,
+    DeclaredRoute,
+    FindDeclaration,
+    LookedUpRoute,
+)
 from meshfold_mesh.rpc.voter_client import VoterClient
 
 __all__ = ("DeclarationCheck",)
@@ -42,14 +50,20 @@ _SITE_FIX: Final = (
 )
 
 
+class _Consumer(NamedTuple):
+    #: the input as this consumer declares it
+    route: Route[Any]
+    is_closed: Callable[[], bool]
+
+
 @dataclass(slots=True)
 class _Pending:
     route: Route[Any]
     since_s: float
     #: of its reader. None if its durability is not checked
     is_closed: Callable[[], bool] | None = None
-    #: whether each consumer is closed, by name
-    consumers: dict[str, Callable[[], bool]] = field(default_factory=dict[str, Callable[[], bool]])
+    #: by name
+    consumers: dict[str, _Consumer] = field(default_factory=dict[str, _Consumer])
 
 
 class DeclarationCheck:
@@ -71,7 +85,7 @@ class DeclarationCheck:
             self._scope.call_soon_threadsafe(partial(self._add, route, None, is_closed))
 
     def add_consumer(self, name: str, inputs: Iterable[Route[Any]], is_closed: Callable[[], bool]) -> None:
-        """Check the inputs of a consumer until they are declared or it is closed. Thread-safe."""
+        """Check the inputs of a consumer until they are declared to fit it, or it is closed. Thread-safe."""
         for route in filter(self._applies_to, inputs):
             self._scope.call_soon_threadsafe(partial(self._add, route, name, is_closed))
 
@@ -85,7 +99,7 @@ class DeclarationCheck:
         if consumer is None:
             pending.is_closed = is_closed
         else:
-            pending.consumers[consumer] = is_closed
+            pending.consumers[consumer] = _Consumer(route, is_closed)
         self._added.set()
         if not self._is_running:
             self._is_running = True
@@ -113,7 +127,7 @@ class DeclarationCheck:
         """Report or clear the problem of a route. Return whether the result is final."""
         route = pending.route
         subject = f"{route.text} {'durable' if route.is_durable else 'live'}"
-        for name in [name for name, is_closed in pending.consumers.items() if is_closed()]:
+        for name in [name for name, consumer in pending.consumers.items() if consumer.is_closed()]:
             del pending.consumers[name]
             self._problems.clear(_subject(name, route))
         is_read = pending.is_closed is not None and not pending.is_closed()
@@ -123,10 +137,11 @@ class DeclarationCheck:
         is_overdue = bool(pending.consumers) and self._scope.loop.time() - pending.since_s >= UNDECLARED_S
         lookup = await self._voters.ask_once(DECLARATION_FIND, FindDeclaration(route.address, is_overdue))
         declared = lookup.declared
-        self._warn(pending, is_undeclared=is_overdue and declared is None and not lookup.is_expected)
+        is_undeclared = is_overdue and declared is None and not lookup.is_expected
+        has_warned = self._warn(pending, declared, is_undeclared=is_undeclared)
         if declared is None or not is_read or (declared.storage != "live") == route.is_durable:
             self._scope.clear(subject)
-            return declared is not None
+            return declared is not None and not has_warned
         if route.is_durable:
             what = f"{route.text} is read as a durable route, but {declared.declared_by} declares it as live"
             self._scope.report(subject, f"{what}: declare it with retention= in both programs")
@@ -136,17 +151,42 @@ class DeclarationCheck:
             self._scope.report(subject, f"{what}: declare it with {option}")
         return False
 
-    def _warn(self, pending: _Pending, *, is_undeclared: bool) -> None:
+    def _warn(self, pending: _Pending, declared: DeclaredRoute | None, *, is_undeclared: bool) -> bool:
+        """Report or clear the warning of each consumer. Return whether there is any."""
+        has_warned = False
         route = pending.route
         # A live consumer also receives what the program publishes in the node's own graph.
         is_missing = is_undeclared and (route.is_durable or not self._me.graph.flow.published(route))
-        for name in pending.consumers:
+        for name, consumer in pending.consumers.items():
             if is_missing:
                 text = f"the consumer {name} reads {route.text}, which no node, rule or link declares"
                 fix = _LOCAL_FIX if route.addr.site is None else _SITE_FIX
-                self._problems.report(_subject(name, route), text, fix=fix, severity="warning")
+            elif declared is not None and (retained := _shorter_retention(consumer.route, declared)):
+                wanted = consumer.route.retention
+                short = Address.parse(declared.address).short
+                text = (
+                    f'the consumer {name} declares {route.text} with retention="{wanted}", but'
+                    f" {declared.declared_by} has declared that {short} is retained {retained}"
+                )
+                fix = (
+                    "declare the same retention in both, or run"
+                    f" `meshfold route retention {short} --for {wanted}`"
+                )
             else:
                 self._problems.clear(_subject(name, route))
+                continue
+            self._problems.report(_subject(name, route), text, fix=fix, severity="warning")
+            has_warned = True
+        return has_warned
+
+
+def _shorter_retention(route: Route[Any], declared: DeclaredRoute) -> str:
+    """Describe the retention in force if a reader declares a longer one, and no operator has chosen it."""
+    if route.retention is None or declared.retention is None or declared.is_pinned:
+        return ""
+    wanted_s = math.inf if route.retention == "forever" else to_seconds(route.retention, "retention")
+    is_shorter = (declared.retention.age_s or math.inf) < wanted_s and not isinstance(route, LookedUpRoute)
+    return declared.retention.text if is_shorter else ""
 
 
 def _subject(consumer: str, route: Route[Any]) -> str:

@@ -12,7 +12,7 @@ import msgspec
 
 from meshfold_core.errors import SchemaMismatch, WiringError
 from meshfold_core.model.address import Address
-from meshfold_core.model.route import Route, Secrecy
+from meshfold_core.model.route import RETENTION_S_MAX, Route, Secrecy
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX, outline_of, sent_description
 from meshfold_mesh.protocol.access import Access, SeesRoutes
@@ -43,8 +43,6 @@ __all__ = (
 PAGE_BYTES: Final = 64 * 1024
 #: The maximum declarations of one listing.
 LISTED_MAX: Final = 16 * ROUTES_MAX
-#: A route cannot state a longer retention, except `forever`.
-_AGE_S_MAX: Final = 366 * 86_400
 
 #: Whether the mesh stores no events of a route, the latest of each key, all within the retention, or both.
 Storage = Literal["live", "latest", "history", "history_and_latest"]
@@ -90,7 +88,9 @@ class DeclaredRoute(Record, frozen=True, kw_only=True):
             route = route.with_options(latest=True, retention_bytes=limits.size_bytes)
         elif limits is not None:
             route = route.with_options(
-                retention="forever" if limits.age_s is None or limits.age_s > _AGE_S_MAX else limits.age_s,
+                retention="forever"
+                if limits.age_s is None or limits.age_s > RETENTION_S_MAX
+                else limits.age_s,
                 retention_bytes=limits.size_bytes,
                 retention_events=limits.events,
                 latest=self.storage == "history_and_latest",

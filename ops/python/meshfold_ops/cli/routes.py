@@ -29,7 +29,7 @@ from meshfold_core.model.event import Event, event_document, queried_event
 from meshfold_core.model.keys import FullKey, is_selected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.results import bounds_of
-from meshfold_core.model.route import Route
+from meshfold_core.model.route import RETENTION_S_MAX, Route
 from meshfold_core.schema import Schema
 from meshfold_core.writes.device_state import DeviceState
 from meshfold_mesh.base.durations import parse_duration
@@ -282,7 +282,7 @@ def set_retention(
     address = Address.parse(route).text
     limits: dict[str, float | None] = {}
     if age is not None:
-        limits["age_s"] = None if age == "forever" else parse_duration(age, "--for")
+        limits["age_s"] = None if age == "forever" else parse_duration(age, "--for", most_s=RETENTION_S_MAX)
     if size is not None:
         limits["size_bytes"] = parse_size(size)
     if events is not None:

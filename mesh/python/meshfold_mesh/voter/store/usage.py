@@ -309,7 +309,7 @@ class RouteUsage(Struct):
 
     def expire_rows(self, retention: Retention, now_ns: int) -> bool:
         """Forget the recorded rows that no outbox has to keep any more. Return whether there were any."""
-        before_ns = 0 if retention.age_s is None else now_ns - int(retention.age_s * 1e9)
+        before_ns = 0 if retention.age_s is None else max(0, now_ns - int(retention.age_s * 1e9))
         for writer in [tag for tag in self.stored.reused_ms if tag not in self.recorded.writers]:
             if writer not in self.stored.writers:
                 del self.stored.reused_ms[writer]
