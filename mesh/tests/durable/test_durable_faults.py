@@ -529,7 +529,7 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
             await store(edge, shared, range(7))
             await confirmed(shared)
         shown = await run("route", "show", COUNTS.text)
-        assert shown["retention"] == {"age_s": 3600, "size_bytes": 256 * MIB, "events": 50}
+        assert shown["retention"] == {"age_s": 3600, "size_bytes": 2**50, "events": 50}
         assert ("latest" in shown, shown["stored"]["events"]) == (False, 7)
         (row,) = [one for one in (await run("status", "--checks"))["checks"] if one["name"] == "store"]
         assert "sync_interval always" in row["detail"] and not row["warn"]

@@ -19,11 +19,13 @@ from meshfold.mesh import Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.durable.entry import LABEL_HEADER, EntryLabel
+from meshfold_mesh.durable.options import ShareOptions
 from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.store import (
     DURABLE_FOLLOW,
     DURABLE_RETENTION,
     DURABLE_SET_QUOTA,
+    SIZE_BYTES_MAX,
     FollowRoutes,
     Retention,
     SetQuota,
@@ -33,6 +35,7 @@ from meshfold_mesh.protocol.store import (
     WantedRetention,
 )
 from meshfold_mesh.voter.store import consumer_quotas
+from meshfold_mesh.voter.store.counted_messages import SPANS_MAX
 from meshfold_mesh.voter.store.usage import RouteUsage
 
 pytestmark = pytest.mark.slow
@@ -86,25 +89,25 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
         edge, edge.bridge.share(COUNTS.with_options(retention="forever", retention_bytes=MIB)), range(5)
     )
     await store(script, script.bridge.share(COUNTS.with_options(retention="2s", retention_events=1)), [5])
-    assert "edge/line/counts is retained for ever, up to 256 MiB, and not for 2 s" in caplog.text
+    assert "edge/line/counts is retained for ever, and not for 2 s" in caplog.text
     with pytest.raises(WiringError, match="only by its retention"):
         await inside(script, parts_of(script).store.routes.log.trim(COUNTS, 2))
     with pytest.raises(GrantDenied):
         await script.admin.query(DURABLE_RETENTION, SetRetention(COUNTS.address, WantedRetention(1)))
     await mesh.advance(15)
-    assert await retention() == Retention()
+    assert await retention() == Retention(None, SIZE_BYTES_MAX)
     assert await stored(mesh, await mesh.start("before"), COUNTS) == [*range(6)]
 
     assert "--yes" in (await mesh.command("route retention edge/line/counts --for 2s", check=False)).err
     await mesh.command("route retention edge/line/counts --for 2s --yes")
     await inside(edge, log.declare(COUNTS, "at_least_once", Retention()))
     await mesh.advance(10)
-    assert await retention() == Retention(2)
+    assert await retention() == Retention(2, SIZE_BYTES_MAX)
     assert await stored(mesh, await mesh.start("after"), COUNTS) == []
 
     await mesh.command("route retention edge/line/counts --unpin")
     await inside(edge, log.declare(COUNTS, "at_least_once", Retention(60)))
-    assert await retention() == Retention(60)
+    assert await retention() == Retention(60, SIZE_BYTES_MAX)
     await edge.bridge.share(BLOBS.with_options(retention=None, latest=True)).ready()
     assert (
         "holds state"
@@ -126,6 +129,55 @@ def test_a_lower_size_limit_removes_nothing_that_is_within_it() -> None:
         usage.messages.add(StreamOffset(seq, seq), MIB // 2, 1, small)
     usage.expire(small, 0)
     assert usage.messages.events == 2
+
+
+def test_a_route_without_a_size_limit_keeps_all_and_a_later_limit_takes_effect_at_once() -> None:
+    usage = RouteUsage("")
+    retention = ShareOptions.of(BLOBS.with_options(retention="forever")).retention
+    for seq in range(1, 5001):
+        usage.messages.add(StreamOffset(seq, seq), 8 * MIB, 1, retention)
+        assert not usage.expire(retention, seq)
+    assert usage.messages.events == usage.messages.entries == 5000
+    assert len(usage.messages.spans) <= SPANS_MAX
+    usage.messages.mark_coarse()
+    usage.expire(Retention(None, 1000 * 8 * MIB), 5000)
+    assert 1000 <= usage.messages.events <= 1200
+
+
+async def test_a_producer_without_a_size_limit_lifts_that_of_its_earlier_declaration(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    edge = await simulated_mesh.start("edge")
+    await edge.publish(COUNTS.with_options(retention_bytes=256 * MIB), 1, until="broker")
+    edge = await simulated_mesh.restart("edge")
+    await edge.publish(COUNTS, 2, until="broker")
+    state = await inside(edge, parts_of(edge).store.routes.log.state(COUNTS))
+    assert state is not None and state.retention.size_bytes == SIZE_BYTES_MAX
+    assert (await edge.history(COUNTS)).values == [1, 2]
+
+
+async def test_a_quota_is_announced_and_then_stops_only_the_largest_route(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    await mesh.command("store quota edge 2MiB")
+    large = edge.bridge.share(BLOBS)
+    await store(edge, large, [os.urandom(MIB // 5) for _ in range(8)])
+    await mesh.advance(15)
+    status = await mesh.status()
+    assert not status.problems
+    assert "of its quota of 2.0 MiB. When that is full, the events of edge/line/blobs" in str(status.warnings)
+    await fill_quota(edge, large, 4000)
+    alarms = edge.bridge.share(route("edge/line/alarms", bytes, retention="7d"))
+    for _ in range(10):
+        await store(edge, alarms, [os.urandom(4000)])
+        await mesh.advance(2)
+    assert large.counters["unsent"] and not alarms.counters["unsent"]
+    await mesh.command("store quota edge 8MiB")
+    await mesh.advance(20)
+    status = await mesh.status()
+    assert not (large.counters["unsent"] or status.problems or status.warnings)
 
 
 async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated_mesh: SimulatedMesh) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from meshfold.core import Graph, Route, Taint, WiringError, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_core.errors import GrantDenied
+from meshfold_mesh.durable.disk.local_store import LocalStore
 from meshfold_mesh.node.apps.runner import App
 from meshfold_mesh.protocol.local_routes import LOCAL_BATCHES, LocalRange
 
@@ -240,3 +242,83 @@ async def test_the_operator_reads_a_local_route_of_the_voter_whose_folder_it_use
     assert (shown["value"], shown["node"], shown["stored"]) == ("0", "hub", True)
     exported = await simulated_mesh.command(f"route export {raw.text} {tmp_path}/raw.csv {there}")
     assert "wrote 20 events" in exported.out
+
+
+BLOBS = route("edge/line/blobs", bytes, retention="forever", local=True)
+DISK_BYTES = 32 * 2**20
+
+
+def shrink_disk(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
+    """Give the node a small disk, of which `BLOBS` uses up the free space."""
+    disk_space = LocalStore.disk_space
+
+    async def small(store: LocalStore) -> tuple[int, int]:
+        await disk_space(store)
+        return DISK_BYTES, free_bytes - (await store.totals(f"local {BLOBS.address}")).size_bytes
+
+    monkeypatch.setattr(LocalStore, "disk_space", small)
+
+
+async def publish_blobs(mesh: SimulatedMesh, edge: Node, numbers: range) -> None:
+    for number in numbers:
+        await edge.publish(BLOBS, bytes([number]) + os.urandom(100_000))
+        await mesh.advance(2)
+
+
+@pytest.mark.parametrize("kind", ["handler", "pipeline"])
+async def test_before_the_last_tenth_of_the_disk_the_oldest_processed_events_become_a_gap(
+    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    shrink_disk(monkeypatch, DISK_BYTES // 10 + 2_000_000)
+    edge = await mesh.start("edge")
+    handled: list[int] = []
+    if kind == "handler":
+        edge.on(BLOBS, name="list")(lambda blob: handled.append(blob[0]))
+    else:
+        edge.pipe(BLOBS).map(lambda blob: blob[0]).into(RAW, name="list")
+    await publish_blobs(mesh, edge, range(40))
+    await mesh.advance(10)
+    history = await edge.history(BLOBS)
+    kept = [blob[0] for blob in history.values]
+    assert 10 < len(kept) < 20 and kept == list(range(40 - len(kept), 40))
+    assert [gap.reason for gap in history.gaps] == ["expired"]
+    assert (handled if kind == "handler" else (await edge.history(RAW)).values) == list(range(40))
+    assert "leave a tenth of their disk free" in str((await mesh.status()).warnings)
+
+
+async def test_unprocessed_events_stay_on_a_disk_that_is_too_full_and_new_ones_wait(
+    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shrink_disk(monkeypatch, DISK_BYTES // 10 + 2_000_000)
+    edge = await mesh.start("edge")
+    handled: list[int] = []
+    may_continue = asyncio.Event()
+
+    async def handle(blob: bytes) -> None:
+        while blob[0] == 2 and not may_continue.is_set():  # noqa: ASYNC110 - it runs in the node's loop
+            await asyncio.sleep(1)
+        handled.append(blob[0])
+
+    edge.on(BLOBS, name="list")(handle)
+    shared = edge.bridge.share(BLOBS)
+    for number in range(30):
+        edge.bridge.graph.publish(BLOBS, bytes([number]) + os.urandom(100_000))
+        await mesh.advance(1)
+    assert shared.counters["outbox_bytes"] < 2_200_000 and shared.counters["pending"]
+    assert "its outbox is full" in str((await mesh.status()).problems)
+    may_continue.set()
+    await mesh.advance(60)
+    assert handled == list(range(30))
+
+
+async def test_a_start_on_a_disk_that_is_too_full_deletes_nothing(
+    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    edge = await mesh.start("edge")
+    await publish_blobs(mesh, edge, range(20))
+    await mesh.stop(edge)
+    shrink_disk(monkeypatch, 2_100_000)
+    edge = await mesh.start("edge")
+    edge.bridge.share(BLOBS)
+    await mesh.advance(30)
+    assert len(await edge.history(BLOBS)) == 20

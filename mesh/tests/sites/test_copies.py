@@ -10,7 +10,6 @@ from mesh.tests.support.storing import values
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.store import (
     DURABLE_STATE,
-    SIZE_BYTES,
     SIZE_BYTES_MAX,
     Retention,
     RouteStateQuery,
@@ -60,11 +59,11 @@ async def test_a_copy_has_the_kind_and_the_limits_of_its_route(simulated_mesh: S
     centre = simulated_mesh
     _, edge, office = await ship_of(centre, 'retention = "10m"\nretention_bytes = "1MiB"')
     cases: list[tuple[dict[str, Any], str, Retention]] = [
-        ({"retention": "365d"}, "at_least_once", Retention(YEAR_S)),
+        ({"retention": "365d"}, "at_least_once", Retention(YEAR_S, SIZE_BYTES_MAX)),
         ({"retention": "forever", "retention_bytes": 2**40}, "at_least_once", Retention(None, 2**40)),
-        ({"retention": "1h", "retention_events": 9}, "at_least_once", Retention(HOUR_S, SIZE_BYTES, 9)),
+        ({"retention": "1h", "retention_events": 9}, "at_least_once", Retention(HOUR_S, SIZE_BYTES_MAX, 9)),
         ({"latest": True}, "latest", Retention()),
-        ({"latest": True, "retention": "1h"}, "history_and_latest", Retention(HOUR_S)),
+        ({"latest": True, "retention": "1h"}, "history_and_latest", Retention(HOUR_S, SIZE_BYTES_MAX)),
     ]
     routes = [mf.route(f"edge/tank/level-{n}", float, **options) for n, (options, _, _) in enumerate(cases)]
     for r in routes:
@@ -136,12 +135,12 @@ async def test_only_the_receiving_site_shortens_the_retention_of_a_copy(
     await edge.publish(r, 1, until="replicated")
     await ship.command(f"route retention {r.text} --for 365d")
     await centre.advance(10)
-    assert await declaration(office, r) == ("at_least_once", Retention(YEAR_S))
+    assert await declaration(office, r) == ("at_least_once", Retention(YEAR_S, SIZE_BYTES_MAX))
 
     await ship.command(f"route retention {r.text} --for 1s --bytes 1MiB --events 1 --yes")
     await centre.advance(65)
     assert values(await edge.history(r)) == []
-    assert await declaration(office, r) == ("at_least_once", Retention(YEAR_S))
+    assert await declaration(office, r) == ("at_least_once", Retention(YEAR_S, SIZE_BYTES_MAX))
     assert await verdicts(centre, ship) == {(0, "equal", 1, 0, 0)}
 
     table = '[links.ship]\nsites = ["ship"]\n' + centre._links["[links.ship]"].splitlines()[1]
@@ -171,7 +170,7 @@ async def test_a_forwarded_copy_has_the_retention_of_its_route_and_not_that_of_t
     await edge.publish(LOG, 1)
     await between.advance(30)
     assert values(await office.history(LOG.at_site("ship"))) == [1]
-    assert await declaration(office, LOG) == ("at_least_once", Retention(YEAR_S))
+    assert await declaration(office, LOG) == ("at_least_once", Retention(YEAR_S, SIZE_BYTES_MAX))
 
 
 @pytest.mark.usefixtures("fast_rate")

@@ -365,8 +365,8 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     :param schema: the type of the values, or a `Schema`. It may also be passed positionally after the path
     :param retention: how long the mesh retains events, such as `"7d"` or `"forever"`. Setting it makes the
         route durable
-    :param retention_bytes: the maximum size of the retained events: at least 1 MiB, and 256 MiB by default.
-        Beyond it, the oldest events are deleted
+    :param retention_bytes: the maximum size of the retained events: at least 1 MiB, and unlimited by default.
+        Beyond it, the oldest events are deleted, even within the `retention`
     :param retention_events: the maximum number of retained events, unlimited by default. A later run can
         raise any of the three retention limits, but only `meshfold route retention` can lower one
     :param latest: the latest value of each key never expires. Without `retention`, the route is durable, and

@@ -73,7 +73,6 @@ from meshfold_mesh.protocol.store import (
     DURABLE_DRY_RUN,
     DURABLE_FOLLOW,
     DURABLE_PULL,
-    DURABLE_QUOTA,
     DURABLE_RELEASE,
     DURABLE_ROUTES,
     DURABLE_STATE,
@@ -82,7 +81,6 @@ from meshfold_mesh.protocol.store import (
     DeclareRoute,
     FollowResponse,
     FollowRoutes,
-    GenerationQuery,
     IndexPart,
     ListedRoute,
     ListRoutes,
@@ -185,7 +183,7 @@ class DurableLog:
                 me, trust, voters, lambda route, quota: self._quota_tracker(route).learn(quota)
             )
         )
-        self._local = _LocalParts(scope, LocalOutboxes(me, sealing, self.last_purge))
+        self._local = _LocalParts(scope, LocalOutboxes(me, sealing, self.last_purge, diagnostics.problems))
         #: The tracker of this node and, on a link node, one for each site.
         #: by the address of a `latest` route: what all writers of this node have stored in this run
         self.stored_bytes = Counter[str]()
@@ -197,9 +195,7 @@ class DurableLog:
     def _quota_tracker(self, address: str) -> QuotaTracker:
         account = account_of(address, self._me.name)
         if account not in self._quota_trackers:
-            self._quota_trackers[account] = QuotaTracker(
-                account, lambda address: self._voters.ask(DURABLE_QUOTA, GenerationQuery(address))
-            )
+            self._quota_trackers[account] = QuotaTracker(account, self._voters)
         return self._quota_trackers[account]
 
     @property
@@ -408,7 +404,7 @@ class DurableLog:
                 ),
             )
         finally:
-            quota_tracker.end(size_bytes, declared.generation, seq)
+            quota_tracker.end(route.address, size_bytes, declared.generation, seq)
         if route.latest:
             self.stored_bytes[route.address] += len(data)
         return seq, digest

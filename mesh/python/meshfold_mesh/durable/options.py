@@ -9,7 +9,7 @@ from meshfold_core.errors import WiringError
 from meshfold_core.model.position import ParsedPosition
 from meshfold_core.model.route import Route
 from meshfold_mesh.protocol.latest_routes import HISTORY_AND_LATEST
-from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
+from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MAX, SIZE_BYTES_MIN, Retention
 
 __all__ = ("ReadOptions", "ShareOptions", "require_durable", "require_reachable")
 
@@ -52,7 +52,8 @@ class ShareOptions:
             if route.retention is None or route.retention == "forever"
             else to_seconds(route.retention, "retention")
         )
-        retention = Retention(age_s, route.retention_bytes or SIZE_BYTES, route.retention_events)
+        size_bytes = route.retention_bytes or (SIZE_BYTES_MAX if route.has_history else SIZE_BYTES)
+        retention = Retention(age_s, size_bytes, route.retention_events)
         if route.latest and route.has_history:
             return cls(HISTORY_AND_LATEST, retention, outbox_bytes or SIZE_BYTES, token)
         if route.latest:

@@ -17,6 +17,7 @@ from meshfold_mesh.live import Bridge
 from meshfold_mesh.node.node import Node
 from meshfold_mesh.node.processing.pipeline_runner import withhold_retained
 from meshfold_mesh.node.session import Session
+from meshfold_mesh.protocol.store import SIZE_BYTES
 
 if TYPE_CHECKING:
     from meshfold_core.graph import Graph
@@ -48,7 +49,8 @@ class NodePlacement:
         by 64 frames of a byte stream. Connections with `durable=True` do not wait for their reader. Defaults
         to 4,096
     :param retention: in a consumer, the retention of the output routes. It and `retention_bytes` have the
-        same meaning as for `route`. Defaults to seven days
+        same meaning as for `route`. Defaults to seven days, and then also to 256 MiB for a connection
+        without `durable=True`
     :raises WiringError: if `capacity` is less than 1
     """
 
@@ -147,9 +149,11 @@ class NodePlacement:
         r = crossing.route
         if crossing.lossy:
             return RemotePort(r, crossing.leaves)
+        # What only buffers a connection must not fill the node's quota.
+        is_buffer = self._retention is None and not crossing.durable
         stored = r.with_options(
             retention="7d" if self._retention is None else self._retention,
-            retention_bytes=self._retention_bytes,
+            retention_bytes=self._retention_bytes or (SIZE_BYTES if is_buffer else None),
         )
         if not crossing.leaves or crossing.durable or crossing.reader is None:
             return RemotePort(stored, crossing.leaves)

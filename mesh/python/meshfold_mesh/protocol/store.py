@@ -85,7 +85,7 @@ __all__ = (
 )
 
 
-#: The default size limit of a route.
+#: The default size of an outbox, of a route with only latest values, and of a route in a link's journal.
 SIZE_BYTES: Final = 256 * 1024 * 1024
 SIZE_BYTES_MIN: Final = 1024 * 1024
 #: With this limit, only quotas restrict the size of a route.

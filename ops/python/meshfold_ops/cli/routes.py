@@ -52,6 +52,7 @@ from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.protocol.store import (
     DURABLE_RETENTION,
     DURABLE_STATE,
+    SIZE_BYTES_MAX,
     Retention,
     RouteStateQuery,
     SetRetention,
@@ -263,7 +264,9 @@ def set_retention(
     age: Annotated[
         str | None, typer.Option("--for", help="maximum age of events, such as 2d, or `forever`")
     ] = None,
-    size: Annotated[str | None, typer.Option("--bytes", help="maximum total size, such as 64MiB")] = None,
+    size: Annotated[
+        str | None, typer.Option("--bytes", help="maximum total size, such as 64MiB, or `unlimited`")
+    ] = None,
     events: Annotated[
         int | None, typer.Option("--events", min=0, help="maximum number of events; 0 means no limit")
     ] = None,
@@ -284,7 +287,7 @@ def set_retention(
     if age is not None:
         limits["age_s"] = None if age == "forever" else parse_duration(age, "--for", most_s=RETENTION_S_MAX)
     if size is not None:
-        limits["size_bytes"] = parse_size(size)
+        limits["size_bytes"] = SIZE_BYTES_MAX if size == "unlimited" else parse_size(size)
     if events is not None:
         limits["events"] = events or None
     if unpin == bool(limits):

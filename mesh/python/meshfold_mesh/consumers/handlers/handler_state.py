@@ -146,7 +146,7 @@ class HandlerState:
         self.counters = Counter(self.head.counters)
         if checkpoints.lost:
             self.counters["lost_commits"] += checkpoints.lost
-        self.acknowledger = Acknowledger(context.log, route)
+        self.acknowledger = Acknowledger(context.log, route, processed=self._offset)
         self.acknowledger.on_resume = self.hurry
         #: Set if the task is a partition, which acknowledges together with the other partitions.
         self.partition: PartitionReader | None = None

@@ -17,6 +17,7 @@ import msgspec
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
+from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import Codec
@@ -339,8 +340,13 @@ class LocalOutboxes:
     """The outboxes of one node."""
 
     def __init__(
-        self, me: ThisNode, sealing: Sealing, last_purge: Callable[[Address], Awaitable[TombstoneResponse]]
+        self,
+        me: ThisNode,
+        sealing: Sealing,
+        last_purge: Callable[[Address], Awaitable[TombstoneResponse]],
+        problems: Problems,
     ) -> None:
+        self.problems = problems
         self._last_purge = last_purge
         #: the outboxes about which it has responded
         self._checked: set[LocalRows] = set()
@@ -356,6 +362,8 @@ class LocalOutboxes:
         self.writers_version = 0
         #: Callbacks that run when one of those attributes changes.
         self.watchers: dict[Callable[[], None], None] = {}
+        #: for each running consumer of a local route: what returns its offsets, and that route
+        self.consumers: dict[Callable[[], Sequence[ReaderOffset]], Route[Any]] = {}
 
     def get(self, store: LocalStore, name: str, address: Address) -> LocalRows:
         """Return the outbox with a name. Thread-safe."""
@@ -412,6 +420,16 @@ class LocalOutboxes:
             passed = offset.finished(route)
             backlog += max(0, total - (0 if passed is None else passed.events))
         return backlog
+
+    def unprocessed(self, route: Route[Any]) -> int:
+        """Return how many of the last events of a local route a running consumer has not processed."""
+        offsets = (
+            offset
+            for offsets_of, own in self.consumers.items()
+            if own.address == route.address
+            for offset in offsets_of() or [ReaderOffset()]
+        )
+        return max((self.backlog(offset, [route]) for offset in offsets), default=0)
 
     def expired_ns(self, routes: Sequence[Route[Any]]) -> int:
         """Return when the newest row was written that the local ones among some routes have lost, or 0."""

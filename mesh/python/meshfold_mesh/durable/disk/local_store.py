@@ -6,7 +6,9 @@ first, and move to the database with the next transaction, unless they stay in a
 
 import asyncio
 import contextlib
+import math
 import os
+import shutil
 import sqlite3
 import sys
 import threading
@@ -385,7 +387,13 @@ class LocalStore:
         )
 
     async def evict(
-        self, route: str, excess: OutboxTotals, before_ms: int, *, bytes_min: int = 0
+        self,
+        route: str,
+        excess: OutboxTotals,
+        before_ms: int,
+        *,
+        bytes_min: int = 0,
+        events_max: float = math.inf,
     ) -> OutboxTotals:
         """Delete the oldest rows up to `excess.last` that are older than `before_ms` or within the excess.
 
@@ -393,6 +401,7 @@ class LocalStore:
 
         :param bytes_min: delete nothing if less qualifies and more will follow, because a transaction
             writes about 100 kB
+        :param events_max: delete no more events than this
         """
 
         def operation(db: sqlite3.Connection) -> OutboxTotals:
@@ -405,10 +414,14 @@ class LocalStore:
             )
             logged = [(row.number, row.at_ms, row.events, len(row.frames)) for row in self._logged(route, 0)]
             for number, at_ms, events, size in chain(cursor, logged):
-                if number > excess.last or (
-                    at_ms >= before_ms
-                    and gone.events + events > excess.events
-                    and gone.size_bytes >= excess.size_bytes
+                if (
+                    number > excess.last
+                    or gone.events + events > events_max
+                    or (
+                        at_ms >= before_ms
+                        and gone.events + events > excess.events
+                        and gone.size_bytes >= excess.size_bytes
+                    )
                 ):
                     break
                 gone = OutboxTotals(
@@ -426,6 +439,17 @@ class LocalStore:
                     released = release_segments(db, route, gone.last)
                 self._delete_segments(released)
             return gone
+
+        return await self._call(operation)
+
+    async def disk_space(self) -> tuple[int, int]:
+        """Return the size of the disk, and the free bytes. These include the unused pages of the file."""
+
+        def operation(db: sqlite3.Connection) -> tuple[int, int]:
+            usage = shutil.disk_usage(self._path.parent)
+            query = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
+            ((unused_bytes,),) = db.execute(query).fetchall()
+            return usage.total, usage.free + unused_bytes
 
         return await self._call(operation)
 

@@ -103,6 +103,8 @@ class Outbox:
         self.rows = rows
         self._route = route
         self.limit_bytes = limit_bytes
+        #: the part of `limit_bytes` for which the disk has no room; see `DiskReserve`
+        self.withheld_bytes = 0
         self.send_early = send_early
         self.is_open = False
         #: the last row that was added, and that was confirmed
@@ -254,12 +256,12 @@ class Outbox:
     @property
     def is_full(self) -> bool:
         """Whether it takes no more events."""
-        return self.size_bytes >= self.limit_bytes
+        return self.size_bytes >= self.limit_bytes - self.withheld_bytes
 
     @property
     def is_nearly_full(self) -> bool:
         """Whether it has used half of the room that eviction keeps free."""
-        return self.size_bytes >= self.limit_bytes * 7 // 8
+        return self.size_bytes >= (self.limit_bytes - self.withheld_bytes) * 7 // 8
 
     def notify(self) -> None:
         """Wake those calls of `until` whose conditions are true."""
@@ -404,6 +406,12 @@ class Outbox:
         before_ms = 0 if age_s is None else self.rows.written_since_ms(now_ms - int(age_s * 1000))
         bytes_min = min(max(EVICTED_BYTES_MIN, self.size_bytes // 16), EVICTED_BYTES_MAX) if may_wait else 0
         self._evicted(await self.rows.store.evict(self.rows.name, excess, before_ms, bytes_min=bytes_min))
+
+    async def evict_oldest(self, size_bytes: int, kept_events: int) -> None:
+        """Delete confirmed rows of this size, but none of the newest `kept_events`."""
+        excess = OutboxTotals(self.confirmed, -1, size_bytes)
+        events_max = self.rows.events - kept_events
+        self._evicted(await self.rows.store.evict(self.rows.name, excess, 0, events_max=events_max))
 
     async def evict_up_to(self, number: int) -> None:
         """Delete rows that a confirmed snapshot replaces, or that were purged."""

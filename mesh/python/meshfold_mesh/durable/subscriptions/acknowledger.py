@@ -52,11 +52,17 @@ class Acknowledger:
 
     :param on_awaited: if given, the offsets are not saved yet, and this is called when a producer is waiting
         for them to be saved
+    :param processed: returns the offset of what is processed, if saving it can wait for room in an outbox
     """
 
     def __init__(
-        self, log: DurableLog, route: Route[Any], on_awaited: Callable[[], object] | None = None
+        self,
+        log: DurableLog,
+        route: Route[Any],
+        on_awaited: Callable[[], object] | None = None,
+        processed: Callable[[], ReaderOffset | None] = lambda: None,
     ) -> None:
+        self._processed = processed
         self._log = log
         self._on_awaited = on_awaited
         self._routes = RouteFinder([route])
@@ -95,6 +101,9 @@ class Acknowledger:
         """Acknowledge until cancelled."""
         listeners = self._log.acknowledgements.listeners
         listeners[self._on_resume] = None
+        consumers = self._log.outboxes.consumers
+        if self._route.local and self._on_awaited is None:
+            consumers[self._processed_offsets] = self._route
         try:
             await self._run()
         except asyncio.CancelledError:
@@ -103,6 +112,10 @@ class Acknowledger:
             raise
         finally:
             del listeners[self._on_resume]
+            consumers.pop(self._processed_offsets, None)
+
+    def _processed_offsets(self) -> Sequence[ReaderOffset]:
+        return self._offsets if (offset := self._processed()) is None else [offset]
 
     async def _flush(self) -> None:
         """Send the paused acknowledgements, because a producer that waits later cannot ask this reader."""

@@ -38,7 +38,7 @@ from meshfold_mesh.durable.writing.writer_clock import (
     load_writers,
 )
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import Retention
+from meshfold_mesh.protocol.store import SIZE_BYTES, Retention
 from meshfold_native import Batch, Gap, Report, order_batch_times
 from meshfold_security.stamps import stamp_end_ns
 
@@ -58,7 +58,7 @@ WRITERS_MAX: Final = 2048
 STOP_S: Final = 1.0
 #: The size of a report at the broker, rounded up.
 STORED_BYTES: Final = 1024
-#: Once reports fill this fraction of a route's size limit, they would soon evict its events. They are then
+#: Reports may fill this fraction of a route's size limit, or of `SIZE_BYTES` if that is less. They are then
 #: stored only after a further fraction of the time since the last event, but before their origin expires.
 SIZE_SHARE: Final = 1 / 4
 QUIET_SHARE: Final = 1 / 8
@@ -68,8 +68,8 @@ COUNT_S: Final = 3600.0
 
 
 def fills_route(reports: float, retention: Retention) -> bool:
-    """Return whether so many stored reports would soon evict the events of a route."""
-    return reports * STORED_BYTES > SIZE_SHARE * retention.size_bytes
+    """Return whether so many stored reports take too much of the space of a route, or of its node's quota."""
+    return reports * STORED_BYTES > SIZE_SHARE * min(retention.size_bytes, SIZE_BYTES)
 
 
 class ProgressReporter:

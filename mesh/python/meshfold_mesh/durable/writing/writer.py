@@ -14,6 +14,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.durable.disk.committer import Committer
+from meshfold_mesh.durable.disk.disk_reserve import DiskReserve
 from meshfold_mesh.durable.disk.outbox import Outbox, longest_age_s
 from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.durable.durable_log import DurableLog
@@ -93,6 +94,9 @@ class RouteWriter:
             self.outbox.compacted = 0
         route_indexer = None if options.delivery == "latest" or route.local else indexer.of(route)
         self._local_index = LocalIndex(log.opener, rows, route) if route.local else None
+        self._reserve = DiskReserve(log.outboxes, self.outbox, route, self.retention) if route.local else None
+        if self._reserve is not None:
+            scope.defer(self._reserve.clear_warning)
         #: None if readers do not wait for this outbox
         self.announcements = (
             None if route_indexer is None else Announcements(me, log, route, self.outbox, self.retention)
@@ -292,6 +296,8 @@ class RouteWriter:
         me = self._me
         outbox = self.outbox
         grants = set(me.grants)
+        if self._reserve is not None:
+            await self._scope.attempt("outbox", self._reserve.keep, problem=f"outbox of {self.route.text}")
         while True:
             await self._wait_for_round()
             if grants != me.grants.keys():
@@ -337,6 +343,8 @@ class RouteWriter:
         It raises the errors of `LocalStore`.
         """
         await self._evict(may_wait=True)
+        if self._reserve is not None:
+            await self._reserve.keep()
         if self._local_index is not None:
             await self._local_index.update()
         await self.outbox.save(may_wait=True)
@@ -362,7 +370,7 @@ class RouteWriter:
             "unconfirmed": max(0, outbox.last_batch - outbox.confirmed),
             "entries": self.sender.writer.entries,
             "outbox_bytes": outbox.size_bytes,
-            "outbox_limit_bytes": outbox.limit_bytes,
+            "outbox_limit_bytes": outbox.limit_bytes - outbox.withheld_bytes,
         }
 
     async def save(self) -> None:

@@ -3,7 +3,8 @@
 A record of every message would be too large for the control log, so consecutive messages are added up in
 spans of about 1/32 of a limit, and only whole spans expire. With a retention of 32 hours, the messages of
 09:00 to 10:00 are one span, which is removed 32 hours after 10:00. All routes with that retention end their
-spans on the hour, so one purge serves them all.
+spans on the hour, so one purge serves them all. A route that is far below its size limit has spans of 1/32 of
+its own size, so that a lower limit can take effect.
 """
 
 import math
@@ -11,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from meshfold_mesh.protocol.store import Retention, StreamOffset
+from meshfold_mesh.protocol.store import SIZE_BYTES, Retention, StreamOffset
 
 __all__ = ("CountedMessages", "MessageSpan")
 
@@ -35,6 +36,16 @@ class MessageSpan(msgspec.Struct, array_like=True):
     closed: bool = False
     #: whether it was counted under a larger size limit, so that it may fill most of the current one
     coarse: bool = False
+
+    def absorb(self, later: MessageSpan) -> None:
+        """Add the messages of the next span."""
+        self.first_seq = min(self.first_seq, later.first_seq)
+        self.last_ns = max(self.last_ns, later.last_ns)
+        self.last_seq = later.last_seq
+        self.entry_seq = max(self.entry_seq, later.entry_seq)
+        self.entries += later.entries
+        self.events += later.events
+        self.size_bytes += later.size_bytes
 
 
 class _Eviction(NamedTuple):
@@ -86,9 +97,9 @@ class CountedMessages(msgspec.Struct, array_like=True):
         self, at: StreamOffset, size_bytes: int, events: int | None, retention: Retention, *, entries: int = 1
     ) -> None:
         """Count a message, or the sum of several entries up to `at`. Only entries have `events`."""
-        if not self.spans or (
-            len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
-        ):
+        if not self.spans or self._is_full(self.spans[-1], at.time_ns, retention):
+            if len(self.spans) >= SPANS_MAX:
+                self._merge_spans(retention)
             self.spans.append(MessageSpan(at.time_ns, at.seq))
         span = self.spans[-1]
         span.last_ns = max(span.last_ns, at.time_ns)
@@ -104,6 +115,28 @@ class CountedMessages(msgspec.Struct, array_like=True):
             self.newest = at
             span.entries += entries
             span.events += events
+
+    def _span_bytes(self, retention: Retention) -> int:
+        return min(retention.size_bytes, max(SIZE_BYTES, self.size_bytes)) // PARTS
+
+    def _is_full(self, span: MessageSpan, now_ns: int, retention: Retention) -> bool:
+        return (
+            span.closed
+            or span.size_bytes >= self._span_bytes(retention)
+            or (retention.events is not None and span.events * PARTS >= retention.events)
+            or _expiry_ns(now_ns, retention) > _expiry_ns(span.first_ns, retention)
+        )
+
+    def _merge_spans(self, retention: Retention) -> None:
+        """Merge the smallest neighbours that expire together. The first span may be trimmed, so it stays."""
+
+        def cost(index: int) -> tuple[bool, int]:
+            first, second = self.spans[index : index + 2]
+            expires_later = _expiry_ns(second.last_ns, retention) > _expiry_ns(first.last_ns, retention)
+            return expires_later, first.size_bytes + second.size_bytes
+
+        index = min(range(1, len(self.spans) - 1), key=cost)
+        self.spans[index].absorb(self.spans.pop(index + 1))
 
     def include_earlier(self, seq: int) -> None:
         """Record an earlier message that is retained for as long as the one that was counted last."""
@@ -159,7 +192,7 @@ class CountedMessages(msgspec.Struct, array_like=True):
     def room(self, retention: Retention) -> tuple[int, float, float]:
         """Return the bytes and events that fit into the last span without `excess_bytes`, and its end."""
         span = self.spans[-1]
-        span_bytes = 0 if span.closed else retention.size_bytes // PARTS - span.size_bytes
+        span_bytes = 0 if span.closed else self._span_bytes(retention) - span.size_bytes
         return (
             min(span_bytes, -self.excess_bytes(retention)),
             math.inf if retention.events is None else retention.events // PARTS - span.events,
@@ -184,12 +217,3 @@ def _expiry_ns(stored_ns: int, retention: Retention) -> float:
         return math.inf
     age_ns = int(retention.age_s * 1e9)
     return stored_ns + -stored_ns % max(1, age_ns // PARTS) + age_ns
-
-
-def _is_full(span: MessageSpan, now_ns: int, retention: Retention) -> bool:
-    return (
-        span.closed
-        or span.size_bytes * PARTS >= retention.size_bytes
-        or (retention.events is not None and span.events * PARTS >= retention.events)
-        or _expiry_ns(now_ns, retention) > _expiry_ns(span.first_ns, retention)
-    )
