@@ -238,12 +238,3 @@ async def test_what_has_no_record_is_found_by_the_name_of_its_author(simulated_m
         "bearer_token",
         "rules",
     ]
-
-
-async def test_a_plan_says_that_the_history_of_another_site_can_be_read(
-    simulated_mesh: SimulatedMesh,
-) -> None:
-    rules = 'roles.office.reads = ["store/parts/stock@*", "store/parts/total"]\n'
-    (note,) = [line for line in (await simulated_mesh.apply(rules)).out.splitlines() if "`latest`" in line]
-    assert "the role office can read all that is stored of the `latest` routes in store/parts/stock@*" in note
-    assert "`latest`" not in (await simulated_mesh.apply(rules + "# again\n")).out

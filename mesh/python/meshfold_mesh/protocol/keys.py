@@ -6,6 +6,7 @@ from msgspec import Meta
 
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
+from meshfold_core.record_codec import EarlierShape
 from meshfold_mesh.protocol.access import Access, Administers, Derived, Either, OnRoutes, Owns, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.policy import KEY_CHANGE_S, SignedChange
@@ -105,6 +106,13 @@ class EarlierKey(Record, frozen=True):
     result: Literal["given", "before_permission", "gone", "not_ended", "unknown"]
     #: by class
     keys: dict[str, Annotated[bytes, Meta(min_length=32, max_length=32)]] = {}
+    #: whether the epoch precedes the sender's permission, so that it may read only the latest values
+    is_for_values: bool = False
+
+
+class _EarlierKeyOfLevel4(Record, frozen=True):
+    result: Literal["given", "before_permission", "gone", "not_ended", "unknown"]
+    keys: dict[str, Annotated[bytes, Meta(min_length=32, max_length=32)]] = {}
 
 
 def rotated_path(request: RotateKey) -> tuple[str, ...]:
@@ -136,6 +144,8 @@ EARLIER_KEY: Final = Call(
         When("payloads", Either(Owns("route"), OnRoutes(Action.PAYLOAD_OPEN, "route"))),
         scope="Only keys from the time of the sender's permission",
     ),
+    response_since=5,
+    earlier_responses=[EarlierShape(3, _EarlierKeyOfLevel4)],
 )
 KEY_LIST: Final = Call(
     "key_ls",

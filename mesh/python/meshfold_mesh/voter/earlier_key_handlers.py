@@ -82,13 +82,14 @@ class EarlierKeyHandlers:
             # It has to know the times and keys of the stored events, so that it does not repeat them.
             held.append(HeldPermission("m", address.text, 0))
         is_limited = any(self._book.opens_since(sender.tag, action, address) for action in wanted.values())
-        allowed = self._has_latest_values(address, request.epochs, is_limited=is_limited) or all(
-            may_have(key_class, address, period, capabilities, held) for key_class in wanted
-        )
+        is_permitted = all(may_have(key_class, address, period, capabilities, held) for key_class in wanted)
+        allowed = is_permitted or self._has_latest_values(address, request.epochs, is_limited=is_limited)
         self._audit.record(
             sender.name, "earlier key", address.short, allowed, "" if allowed else "before its permission"
         )
-        return EarlierKey("given", keys) if allowed else EarlierKey("before_permission")
+        if not allowed:
+            return EarlierKey("before_permission")
+        return EarlierKey("given", keys, is_for_values=not (is_permitted or self._control.rules.is_open))
 
     def _has_predecessor(self, sender: Identity, address: Address) -> bool:
         """Return whether a node may publish on a route that a retired member with its name has written."""
@@ -111,6 +112,6 @@ class EarlierKeyHandlers:
         head = catalog.head_of(address.text)
         if record is None or head is None or not has_snapshots(record.delivery):
             return False
-        if address.site is not None:
+        if address.site is not None and self._control.rules.is_open:
             return True
         return not is_limited and epochs >= catalog.usage(address.text, head.generation).snapshots.key_epochs

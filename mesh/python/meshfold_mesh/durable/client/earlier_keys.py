@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final, Literal
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
@@ -18,6 +19,7 @@ from meshfold_mesh.protocol.keys import EARLIER_KEY, FetchEarlierKey
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.rules.verbs import spell
 from meshfold_security import Header, Keyring
+from meshfold_security.capacity import MESH_ROUTES_MAX
 from meshfold_security.epochs import unpack_vector
 from meshfold_security.stamps import stamp_ms
 
@@ -40,12 +42,21 @@ class EarlierKeys:
         self._refusals: dict[FetchEarlierKey, KeyResult] = {}
         #: The hashes of the grants that this node held when it was denied.
         self._grants: list[bytes] = []
+        #: the arguments of `is_for_values` for which that is true
+        self._for_values: BoundedDict[tuple[str, bytes, bool], None] = BoundedDict(4 * MESH_ROUTES_MAX)
 
-    async def fetch(self, route: Route[Any], key_epochs: bytes, *, payloads: bool) -> KeyResult:
+    def is_for_values(self, address: str, key_epochs: bytes, *, payloads: bool) -> bool:
+        """Return whether this node has got a key only to read the latest values of its route."""
+        return (address, key_epochs, payloads) in self._for_values
+
+    async def fetch(
+        self, route: Route[Any], key_epochs: bytes, *, payloads: bool, wants_events: bool = False
+    ) -> KeyResult:
         """Get the key for the epochs that a frame names, if they have ended.
 
         After `given`, the keyring has it.
 
+        :param wants_events: whether a key that `is_for_values` counts as `before_permission`
         :raises GrantDenied: if this node currently has no permission for the route
         :raises MeshfoldError: the same as for `VoterClient.ask`
         """
@@ -60,18 +71,25 @@ class EarlierKeys:
             self._grants = grants
             self._refusals.clear()
         query = FetchEarlierKey(route.address, vector, payloads)
-        if query in self._refusals:
+        is_for_values = self.is_for_values(route.address, key_epochs, payloads=payloads)
+        if query in self._refusals and (wants_events or not is_for_values):
             return self._refusals[query]
         answer = await self._voters.ask(EARLIER_KEY, query)
         if answer.result == "unknown":
             return "not_ended"
-        if answer.result == "given":
+        result = answer.result
+        if result == "given":
             if answer.keys.keys() != ({"m", "d"} if payloads else {"m"}):
                 raise FrameRejected("format", "a voter sent keys that were not requested")
             keyring.add_past(route.addr, vector, answer.keys)
-        elif answer.result != "not_ended" and grants == self._grants:
-            self._refusals[query] = answer.result
-        return answer.result
+            self._for_values.pop((route.address, key_epochs, payloads), None)
+            if answer.is_for_values:
+                self._for_values[route.address, key_epochs, False] = None
+                self._for_values[route.address, key_epochs, payloads] = None
+                result = "before_permission" if wants_events else result
+        if result not in ("given", "not_ended") and grants == self._grants:
+            self._refusals[query] = result
+        return result
 
     def refused(self, routes: Sequence[Route[Any]]) -> list[str]:
         """Return those of some routes for which keys from before this node's permission were refused."""

@@ -373,10 +373,10 @@ class BrokerBatches:
         if state is not None:
             self.missing.learn(route, state)
 
-    def _may_skip(self, route: Route[Any]) -> bool:
-        """Return whether a reader may skip a route's first events.
+    def _may_skip(self, route: Route[Any], seq: int) -> bool:
+        """Return whether a reader may skip a route's first events, up to an entry.
 
-        A route with only latest values, and the changelog of a task, would be wrong without them.
+        The values of a route that has only those, and the changelog of a task, would be wrong without them.
         """
         if route.addr.layer == "internal":
             return False
@@ -384,7 +384,9 @@ class BrokerBatches:
             # What one device has declared, or when, must not stop the reader of the others.
             return True
         state = self.entries.following.routes.get(route.address)
-        return state is not None and state.delivery != "latest"
+        return state is not None and (
+            state.delivery != "latest" or not self.reads_snapshots or seq <= state.replaced_seq
+        )
 
     async def _has_both(self, route: Route[Any]) -> bool:
         """Return whether a route is known to have both a history and latest values."""
@@ -433,8 +435,9 @@ class BrokerBatches:
                 frame,
                 action,
                 self.deduplicator,
-                may_skip=self._may_skip(route),
+                may_skip=self._may_skip(route, frame.entry.seq),
                 payloads=self._reads_payloads,
+                wants_events=not self.reads_snapshots,
             )
         if opened is None:
             return None

@@ -155,6 +155,7 @@ class StoredFrameOpener:
         *,
         may_skip: bool = False,
         payloads: bool = True,
+        wants_events: bool = False,
     ) -> Opened | None:
         """Verify and decrypt a frame, and wait for its key if that may still arrive.
 
@@ -164,6 +165,8 @@ class StoredFrameOpener:
             them. Once it has started, it stops at such events, so that nothing is lost if its access is
             revoked and restored
         :param payloads: False reads only the metadata, whatever the permission
+        :param wants_events: whether the reader returns more than the latest values, which a permission
+            includes however old they are
         :raises GrantDenied: if this node does not have the permission, or received it after the frame's key
             was replaced
         :raises FrameRejected: if the frame is invalid, or its writer was not authorized
@@ -190,15 +193,23 @@ class StoredFrameOpener:
                 route.addr, frame.data, sender, secrecy, payloads=payloads
             )
         except KeyMissing:
+            opened = None
+        if opened is None or self._withholds(route, header, payloads, wants_events):
             if deduplicator.has(route, header):
                 return None
-            result = await self._open_later(route, route.addr, frame.data, sender, payloads)
+            result = await self._open_later(route, route.addr, frame.data, sender, payloads, wants_events)
             if isinstance(result, str):
                 self._pass(route, header, deduplicator, result, may_skip)
                 return None
             opened = result
         deduplicator.offset.first_keys.setdefault(route.address, header.key_epochs)
         return opened
+
+    def _withholds(self, route: Route[Any], header: Header, payloads: bool, wants_events: bool) -> bool:
+        """Return whether a reader must not use the key of a frame, although this node may have it."""
+        return wants_events and self.earlier_keys.is_for_values(
+            route.address, header.key_epochs, payloads=payloads
+        )
 
     async def accepted_secrecy(self, route: Route[Any], header: Header) -> Secrecy:
         """Return the weakest secrecy that a stored frame may have.
@@ -274,6 +285,7 @@ class StoredFrameOpener:
         frame: bytes,
         sender: Identity,
         payloads: bool,
+        wants_events: bool = False,
     ) -> Opened | _NoKey:
         """Fetch the key of an earlier epoch, or wait for that of a later one.
 
@@ -288,15 +300,18 @@ class StoredFrameOpener:
             while True:
                 # A forged response says nothing about the frame.
                 with contextlib.suppress(FrameRejected, *TRANSIENT):
-                    result = await self.earlier_keys.fetch(route, header.key_epochs, payloads=payloads)
+                    result = await self.earlier_keys.fetch(
+                        route, header.key_epochs, payloads=payloads, wants_events=wants_events
+                    )
                     if result == "gone" or result == "before_permission":
                         return result
                     if await self.earlier_keys.is_invented(route, header.key_epochs):
                         return "gone"
-                with contextlib.suppress(KeyMissing):
-                    return self._sealing.opener.open_stored(
-                        address, frame, sender, "sealed", payloads=payloads
-                    )
+                if not self._withholds(route, header, payloads, wants_events):
+                    with contextlib.suppress(KeyMissing):
+                        return self._sealing.opener.open_stored(
+                            address, frame, sender, "sealed", payloads=payloads
+                        )
                 self._policy_sync.request_keys()
                 await asyncio.sleep(KEY_POLL_S)
         finally:

@@ -69,7 +69,9 @@ from meshfold_mesh.rpc.responder import Handlers, Responder
 from meshfold_mesh.rules.verbs import advice
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.former_issuers import copies_of
+from meshfold_mesh.voter.grants.new_permissions import NewPermissions
 from meshfold_mesh.voter.grants.replica_grants import ReplicaGrants
+from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.credential_renewal import GRANT_INDEX, GRANTS, is_revoked, logged_grants
 from meshfold_mesh.voter.state.parsing import in_turns
@@ -111,6 +113,7 @@ class GrantHandlers:
         self._dormancy = control.dormancy
         self._held_permissions = control.held_permissions
         self._replica_grants = ReplicaGrants(me.clock, control)
+        self._new_permissions = NewPermissions(control)
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
         #: the tags of members whose grants have changed, and that have neither been notified nor fetched them
@@ -356,8 +359,10 @@ class GrantHandlers:
         self._book.add(grant, self._me.clock.now_ms())
         creations = self._creations(sender, grant)
         if request.fresh:
-            for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
-                await self._store.rotate(path, lead_ms=0)
+            paths = topmost(path_of(capability.pattern) for capability in grant.capabilities)
+        else:
+            paths = self._new_permissions.paths_of_grant(grant)
+        await self._new_permissions.rotate(paths)
         async with self._authorship.recording(sender, *creations):
             await self._record_grant(grant)
         record = self._store.record

@@ -36,6 +36,7 @@ from meshfold_mesh.rules.roles import date_text
 from meshfold_mesh.rules.verbs import spell
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.grants.new_permissions import NewPermissions
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.policy.shreddable_changes import check_shreddable
@@ -75,6 +76,7 @@ class RuleHandlers:
         self._policy_store = control.policy_store
         self._grants = grants
         self._rule_grants = rule_grants
+        self._new_permissions = NewPermissions(control)
         self._deciding = asyncio.Lock()
         handlers.serve(RULES_EXPORT, self.export)
         handlers.serve(RULES_PLAN, self.plan)
@@ -129,6 +131,7 @@ class RuleHandlers:
                 creations = [*sorted(creations), CreationId("rules", str(number))]
                 async with self._stream_changes.declaring:
                     self._stream_changes.check(rules.streams)
+                    await self._new_permissions.rotate(self._new_permissions.paths_of_rules(rules, now_ms))
                     async with self._authorship.recording(sender, *creations):
                         await self._rules.write(
                             Revision(number, request.text, sender.name, now_ms, closed, request.files)
@@ -181,7 +184,6 @@ class RuleHandlers:
         notes += _secrecy_changes(self._rules.current, rules)
         notes += check_shreddable(self._policy_store.record.epochs, rules)
         notes += self._stream_changes.check(rules.streams)
-        notes += _remote_history(self._rules.current, rules)
         notes += [
             f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)
         ]
@@ -194,7 +196,8 @@ class RuleHandlers:
             if (role := rules.publisher_under(name)) is not None
         ]
         withdrawn = self._rule_grants.withdrawn.paths([self._rules.current], rules)
-        paths = topmost([*rotated_paths(differences), *withdrawn])
+        gained = self._new_permissions.paths_of_rules(rules, now_ms)
+        paths = topmost([*rotated_paths(differences), *withdrawn, *gained])
         patterns = (".".join(path if len(path) == DEPTH else (*path, ">")) for path in paths)
         return RulesPlan(
             revision=current.revision,
@@ -232,24 +235,6 @@ async def _changes(
 def _administrators(rules: MeshRules) -> set[tuple[str, int | None]]:
     """Return the entries of `[nodes]` that have a role with `admin`, each with the end of that role."""
     return {(names, role.until_ms) for role in rules.roles if role.admin for names in role.nodes}
-
-
-def _remote_history(old: MeshRules, new: MeshRules) -> list[str]:
-    """Return a note for each role that may now read routes of other sites."""
-    before, after = (
-        {
-            (role.name, target)
-            for role in rules.roles
-            for verb, target in role.permissions
-            if verb == "reads" and "@" in target
-        }
-        for rules in (old, new)
-    )
-    return [
-        f"the role {role} can read all that is stored of the `latest` routes in {target}, even from before"
-        " its permission or its `reads_since`"
-        for role, target in sorted(after - before)
-    ]
 
 
 def _secrecy_changes(old: MeshRules, new: MeshRules) -> list[str]:
