@@ -246,11 +246,10 @@ async def test_a_summary_needs_the_key_of_its_events(simulated_mesh: SimulatedMe
     plant, newcomer = await mesh.start("plant", "newcomer")
     for size_bytes in (1000, 1):
         await store(plant, 1, ["old"], size_bytes)
-    await mesh.command("key rotate '>'")
+    await mesh.apply(RULES.replace('["lab"]', '["lab", "newcomer"]'))
     await mesh.advance(5)
     for _ in range(2):
         await store(plant, 2, ["new"])
-    await mesh.apply(RULES.replace('["lab"]', '["lab", "newcomer"]'))
     await mesh.advance(5)
     with pytest.raises(GrantDenied, match="reads_since"):
         await newcomer.history(NOTES, key="unknown")

@@ -98,6 +98,4 @@ async def test_a_key_from_before_its_permission_does_not_stop_the_reader_of_a_fl
     await mesh.until(lambda: stored)
     await honest.publish(fleet.of("honest"), 2, until="broker")
     await mesh.until(lambda: saved == [1, 2], within=30)
-    # A permission for a `latest` route includes the keys of its values, so that frame is opened.
-    expected = ({}, 1) if delivery == "latest" else ({"epoch_unknown": 1}, 0)
-    assert (handler.counters["dropped"], handler.counters["dead_letters"]) == expected
+    assert (handler.counters["dropped"], handler.counters["dead_letters"]) == ({"epoch_unknown": 1}, 0)

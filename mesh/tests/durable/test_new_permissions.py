@@ -53,6 +53,7 @@ async def test_a_temporary_grant_reads_no_earlier_event(simulated_mesh: Simulate
     assert await readable(office, COUNTS) == [2]
 
 
+@pytest.mark.usefixtures("fast_rate")
 @pytest.mark.parametrize("retention", ["30d", None])
 @pytest.mark.parametrize("site", ["", "ship"])
 async def test_of_a_latest_route_it_reads_only_the_current_values(
@@ -81,13 +82,15 @@ async def test_of_a_latest_route_it_reads_only_the_current_values(
         }
 
     # The next snapshot has all values, so the earlier key is no longer given at all.
-    await (await home.start("edge")).publish(level, 3, key="fore", until="broker")
-    await mesh.advance(150)
+    edge = await home.start("edge")
+    for value in (3, 4, 5):
+        await edge.publish(level, value, key="fore", until="broker")
+        await mesh.advance(20)
     later = await mesh.start("office-2")
     query = FetchEarlierKey(copy.address, ZERO, payloads=True)
     assert (await later.admin.query(EARLIER_KEY, query)).result == "before_permission"
-    assert {key: event.value for key, event in (await later.latest(copy)).items()} == {"fore": 3, "aft": 1}
+    assert {key: event.value for key, event in (await later.latest(copy)).items()} == {"fore": 5, "aft": 1}
     if retention:
-        assert await readable(later, copy) == [3]
+        assert await readable(later, copy) == [3, 4, 5]
         await mesh.apply(readers(target, "reads_since = 2020-01-01"))
-        assert await readable(office, copy) == [0, 1, 2, 3]
+        assert await readable(office, copy) == [0, 1, 2, 3, 4, 5]

@@ -35,6 +35,7 @@ from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Header, Identity
 from meshfold_security.capacity import MESH_MEMBERS_MAX
+from meshfold_security.epochs import unpack_vector
 
 __all__ = ("RouteUsages",)
 
@@ -270,6 +271,22 @@ class RouteUsages:
             usage.snapshots.compacted = StreamOffset(query.before_seq - 1, query.stored_ns)
         self._unscheduled.add(address)
         await self.expire({address}, 0)
+        if is_mirror(address):
+            await self._record_first_needed_key(usage, address)
+
+    async def _record_first_needed_key(self, usage: RouteUsage, address: str) -> None:
+        """A link cannot re-encrypt values. They need the keys from the first entry that is not replaced."""
+        # The next snapshot makes up for a failure.
+        with contextlib.suppress(MeshfoldError):
+            message = await self._stream.message(
+                self._head.stream,
+                seq=usage.snapshots.replaced_seq + 1,
+                next_by_subj=self._stream.entries_subject(address),
+            )
+            if message is not None:
+                epochs = unpack_vector(Header.parse(unpack(message.data)[0]).key_epochs)
+                usage.snapshots.key_epochs = max(usage.snapshots.key_epochs, epochs)
+                self.unsaved.add(address)
 
     async def _save_floors(self, addresses: list[str]) -> None:
         """Save the floors, and schedule their purges together, so that one request can serve them all."""
