@@ -252,3 +252,13 @@ async def test_the_sink_of_one_route_follows_each_version(
     await start_recorder(simulated_mesh, tmp_path, RECORDER.replace("{site}", "site-1"))
     await simulated_mesh.until(lambda: len(table.rows) >= len(values))
     assert table.rows == values
+
+
+async def test_a_sink_that_gives_only_an_address_accepts_any_retention(
+    simulated_mesh: SimulatedMesh, tmp_path: Path, table: Table
+) -> None:
+    site = await simulated_mesh.start("site-1")
+    await site.publish(route("site-1/line/rows", float, retention="1h"), 1.5, until="broker")
+    await start_recorder(simulated_mesh, tmp_path, RECORDER.replace("{site}", "site-1"))
+    await simulated_mesh.advance(10)
+    assert len(table.rows) == 1 and not (await simulated_mesh.status()).warnings

@@ -7,7 +7,7 @@ import msgspec
 from meshfold_core.errors import WiringError
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
-from meshfold_mesh.connectors.followed_schema import SchemalessRoute
+from meshfold_mesh.connectors.followed_schema import DEFAULT_RETENTION, SchemalessRoute
 from meshfold_mesh.connectors.schema_notation import schema_from
 from meshfold_mesh.protocol.declarations import SchemaNotation
 
@@ -48,7 +48,7 @@ class RouteEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         declared = route(
             path,
             self._schema(),
-            retention="7d" if self.retention is None and not self.latest else self.retention,
+            retention=DEFAULT_RETENTION if self.retention is None and not self.latest else self.retention,
             retention_bytes=self.retention_bytes,
             retention_events=self.retention_events,
             latest=self.latest,

@@ -21,8 +21,10 @@ from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.protocol.declarations import DECLARATION_FIND, FindDeclaration, FoundDeclaration
 
-__all__ = ("FollowedSchema", "SchemalessRoute", "reads_all_of")
+__all__ = ("DEFAULT_RETENTION", "FollowedSchema", "SchemalessRoute", "reads_all_of")
 
+#: The retention of a route in a gateway file that states none.
+DEFAULT_RETENTION: Final = "7d"
 #: Seconds between two lookups of a schema that is missing, and between two that one device or schema causes.
 LOOKUP_S: Final = 2.0
 #: The schemas and routes of batches that are remembered.

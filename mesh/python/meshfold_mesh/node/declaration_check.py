@@ -22,6 +22,7 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
+from meshfold_mesh.connectors.followed_schema import DEFAULT_RETENTION, SchemalessRoute
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.declarations import (
     DECLARATION_FIND,
@@ -184,9 +185,13 @@ def _shorter_retention(route: Route[Any], declared: DeclaredRoute) -> str:
     """Describe the retention in force if a reader declares a longer one, and no operator has chosen it."""
     if route.retention is None or declared.retention is None or declared.is_pinned:
         return ""
+    if isinstance(route, LookedUpRoute) or (
+        isinstance(route, SchemalessRoute) and route.retention == DEFAULT_RETENTION
+    ):
+        # The reader has given only an address.
+        return ""
     wanted_s = math.inf if route.retention == "forever" else to_seconds(route.retention, "retention")
-    is_shorter = (declared.retention.age_s or math.inf) < wanted_s and not isinstance(route, LookedUpRoute)
-    return declared.retention.text if is_shorter else ""
+    return declared.retention.text if (declared.retention.age_s or math.inf) < wanted_s else ""
 
 
 def _subject(consumer: str, route: Route[Any]) -> str:
