@@ -19,6 +19,7 @@ from testing.tests.differential.losses import (
     is_shared,
     most_lost,
     planned_gaps,
+    with_empty_windows,
 )
 from testing.tests.differential.oracle import Row, Stage, results
 from testing.tests.differential.outputs import BILLS_COPY, REPLAY, Output
@@ -139,7 +140,8 @@ def _late(output: Output) -> list[Span]:
     if is_replayed and not _follows_store(output.stages):
         return []
     refilled = _refilled(plan) if output.name == REPLAY else ()
-    return affected(plan, output.stages, (*_unannounced(plan, output.stages), *refilled))
+    spans = affected(plan, output.stages, (*_unannounced(plan, output.stages), *refilled))
+    return with_empty_windows(output.stages, spans)
 
 
 def _unpaced(output: Output) -> list[Span]:
@@ -158,6 +160,8 @@ def _gaps_of(*losses: str) -> Callable[[Output], list[Span]]:
 
 
 def _partly_counted(output: Output) -> list[Span]:
+    if output.has("distinct"):
+        return planned_gaps(output)
     # A replay waits for a backlog that is in the store.
     is_waiting = output.name == REPLAY and not _follows_store(output.stages)
     return _gaps_of("step clock", "shed", *["overstay"] * (not is_waiting))(output)
@@ -236,7 +240,7 @@ ALLOWANCES: Final = (
     Allowance(
         "limit",
         "a marked result lacks a part of the input, which depends on when the stage has stopped waiting for "
-        "a device, or has dropped its state",
+        "a device, or has dropped its state. And `distinct` passes a repeated value after a gap",
         _MARKED,
         _partly_counted,
     ),

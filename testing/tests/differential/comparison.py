@@ -8,7 +8,14 @@ from typing import Any, Final
 import meshfold as mf
 from testing.tests.differential.allowances import LIMITS, Allowance, Flaw
 from testing.tests.differential.deadlines import due_s
-from testing.tests.differential.losses import CAUSES, Span, most_lost, planned_gaps, possible_losses
+from testing.tests.differential.losses import (
+    CAUSES,
+    Span,
+    most_lost,
+    planned_gaps,
+    possible_losses,
+    with_empty_windows,
+)
 from testing.tests.differential.oracle import SECOND, Row, results
 from testing.tests.differential.outcome import Outcome, ReportedGap, row_of
 from testing.tests.differential.outputs import BILLS, BILLS_COPY, PROMPT, Output, consumer_name
@@ -150,10 +157,7 @@ class Comparison:
         has_devices = self._plan.layout == "fleet" and all(own.by != "device" for own in output.stages)
         is_of_writer = device is None and not has_devices
         since_s, until_s = self._bounds_s(gap)
-        # The empty windows of a missing reading are missing, too.
-        empty_s = sum(stage.expire_s for stage in output.stages if stage.is_outer)
-        spans = [span._replace(until_s=span.until_s + empty_s) for span in spans]
-        for span in sorted(spans, key=lambda span: span.since_s):
+        for span in sorted(with_empty_windows(output.stages, spans), key=lambda span: span.since_s):
             if (is_of_writer or span.device in (None, device)) and span.since_s <= since_s <= span.until_s:
                 if until_s <= span.until_s:
                     return True

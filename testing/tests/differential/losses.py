@@ -17,7 +17,7 @@ STATELESS: Final = ("map", "filter", "key_by", "check", "union")
 _BOUNDED: Final = (*STATELESS, "handler", "join", "lookup", "sample", *TIME_WINDOWS)
 #: The losses that take the outbox of a device with them.
 DISK_LOSSES: Final = ("retire", "replace", "restore")
-#: By loss: the causes of its gaps.
+#: By loss: the causes of its gaps. A lookup drops the readings whose row was lost with a disk.
 CAUSES: Final = {
     "lose": ("lost", "input_lost", "before_start"),
     "dead letter": ("dead_letter",),
@@ -26,9 +26,9 @@ CAUSES: Final = {
     "shed": ("state_limit",),
     "step clock": ("clock_step",),
     "overstay": ("offline", "behind"),
-    "retire": ("retired",),
-    "replace": ("retired",),
-    "restore": ("lost", "input_lost", "repeat"),
+    "retire": ("retired", "dropped"),
+    "replace": ("retired", "dropped"),
+    "restore": ("lost", "input_lost", "repeat", "dropped"),
 }
 
 
@@ -73,6 +73,12 @@ def affected(
         )
         for device, since_s, until_s in spans
     ]
+
+
+def with_empty_windows(stages: Sequence[Stage], spans: Iterable[Span]) -> list[Span]:
+    """Add the empty windows that follow missing results, because they are missing, too."""
+    empty_s = sum(stage.expire_s for stage in stages if stage.is_outer)
+    return [span._replace(until_s=span.until_s + empty_s) for span in spans]
 
 
 def _proven_s(plan: Plan, device: str, at_s: float) -> float:

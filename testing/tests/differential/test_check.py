@@ -21,6 +21,8 @@ pytestmark = pytest.mark.slow
 NAME = consumer_name(0)
 #: By their loss: seeds whose first consumer has tainted rows, except for the one without a loss.
 SEEDS = {"": 8, "lose": 15, "reject": 4, "replace": 18}
+#: The other one has `distinct`, whose tainted rows may differ.
+EXACT = ("", "reject", "replace")
 FIELDS = ("id", "device", "key", "time", "value", "provisional", "taints", "producer", "result_id")
 EVERYTHING = ReportedGap("lost", None, None, None, None)
 
@@ -56,25 +58,25 @@ def final_result(outcome: Outcome):
     return event, [own for own in events if own is not event]
 
 
-@pytest.mark.parametrize("loss", SEEDS)
+@pytest.mark.parametrize("loss", EXACT)
 def test_a_deleted_result_is_found(loss):
     _, others = final_result(passing(loss))
     assert_rejected(passing(loss), f"{Flaw.MISSING}:", events=others)
 
 
-@pytest.mark.parametrize("loss", SEEDS)
+@pytest.mark.parametrize("loss", EXACT)
 def test_a_changed_result_is_found(loss):
     event, others = final_result(passing(loss))
     assert_rejected(passing(loss), Flaw.WRONG, events=[*others, changed(event, value=event.value + 1)])
 
 
-@pytest.mark.parametrize("loss", SEEDS)
+@pytest.mark.parametrize("loss", EXACT)
 def test_a_repeated_result_is_found(loss):
     event, others = final_result(passing(loss))
     assert_rejected(passing(loss), Flaw.WRONG, events=[*others, event, changed(event, id="another")])
 
 
-@pytest.mark.parametrize("loss", SEEDS)
+@pytest.mark.parametrize("loss", EXACT)
 def test_a_gap_and_a_report_of_late_events_do_not_excuse_deleted_results(loss):
     outcome = replace(passing(loss), late={NAME})
     assert_rejected(outcome, f"{Flaw.MISSING}:", events=[], gaps=[EVERYTHING])
