@@ -2,8 +2,8 @@
 //!
 //! The metadata section holds all envelope fields, and the payload section the encoded values. So each can be encrypted
 //! with its own key. Integers are LEB128 in their shortest form, and signed ones are zig-zag encoded first. Every valid
-//! batch has exactly one encoding, and all other bytes are refused. `docs/reference/batch-format.md` has the complete
-//! specification.
+//! batch has exactly one encoding, and all other bytes are refused, except that a text is shortened to its limit. The
+//! encoder keeps every field within its limit. `docs/reference/batch-format.md` has the complete specification.
 
 use crate::event::{Event, EventId, Extra, PARENT_RANGES_MAX, ParentRange, Tag};
 use crate::format_level::FormatLevel;
@@ -14,7 +14,9 @@ use crate::origin::{
 use crate::payload::Payload;
 use crate::rows::Events;
 use crate::taint;
+use crate::text::fitted;
 use crate::trace::{TraceContext, valid_state};
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -24,8 +26,6 @@ pub mod scan;
 pub const VERSION: u8 = 1;
 /// Maximum number of events in a batch.
 pub const BATCH_EVENTS_MAX: usize = 65_535;
-/// Maximum length of a text field in bytes.
-pub const TEXT_BYTES_MAX: usize = 4096;
 /// Maximum number of guards, and of labels, of an event.
 pub const TEXTS_MAX: usize = 64;
 
@@ -198,7 +198,7 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
     let has = bit(HAS_LOGICAL, extra.logical != 0)
         | bit(HAS_EPOCH, extra.epoch != 0)
         | bit(HAS_QOS, extra.qos != 0)
-        | bit(HAS_CAUSALITY, extra.causality.is_some())
+        | bit(HAS_CAUSALITY, extra.causality.is_some_and(|id| id.seq != 0))
         | bit(HAS_CLOCK, extra.clock.is_some())
         | bit(HAS_KEY, extra.key.is_some())
         | bit(HAS_CORRELATION, extra.correlation.is_some())
@@ -206,7 +206,7 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
         | bit(HAS_REF, extra.payload_ref.is_some())
         | bit(HAS_GUARDS, !extra.guards.is_empty())
         | bit(HAS_LABELS, !extra.labels.is_empty())
-        | bit(HAS_PARENTS, !extra.parents.is_empty())
+        | bit(HAS_PARENTS, parents_of(extra).next().is_some())
         | bit(HAS_TAINTS, e.taints != 0)
         | bit(HAS_TRACE, trace.is_some())
         | bit(SAMPLED, e.sampled)
@@ -252,7 +252,7 @@ fn encode_extra(out: &mut Vec<u8>, e: &Extra, has: u64) {
             }
         }
     }
-    if let Some(id) = &e.causality {
+    if let Some(id) = e.causality.as_ref().filter(|id| id.seq != 0) {
         for tag in [id.producer, id.incarnation, id.route] {
             out.extend_from_slice(&tag);
         }
@@ -272,15 +272,15 @@ fn encode_extra(out: &mut Vec<u8>, e: &Extra, has: u64) {
     }
     for list in [&e.guards, &e.labels] {
         if !list.is_empty() {
-            put(out, list.len() as u64);
-            for text in list {
+            put(out, list.len().min(TEXTS_MAX) as u64);
+            for text in list.iter().take(TEXTS_MAX) {
                 put_text(out, text);
             }
         }
     }
-    if !e.parents.is_empty() {
-        put(out, e.parents.len() as u64);
-        for range in e.parents.iter() {
+    if has & HAS_PARENTS != 0 {
+        put(out, parents_of(e).count() as u64);
+        for range in parents_of(e) {
             for tag in [range.producer, range.incarnation, range.route] {
                 out.extend_from_slice(&tag);
             }
@@ -291,6 +291,12 @@ fn encode_extra(out: &mut Vec<u8>, e: &Extra, has: u64) {
             }
         }
     }
+}
+
+/// Iterate over the parents that a batch can state. No event has the number 0.
+fn parents_of(e: &Extra) -> impl Iterator<Item = &ParentRange> {
+    let real = e.parents.iter().filter(|range| range.first != 0);
+    real.take(PARENT_RANGES_MAX)
 }
 
 fn encode_origin(out: &mut Vec<u8>, origin: &Origin, published_before: i64) {
@@ -612,6 +618,7 @@ fn put(out: &mut Vec<u8>, value: u64) {
 }
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
+    let text = fitted(text);
     put(out, text.len() as u64);
     out.extend_from_slice(text.as_bytes());
 }
@@ -684,12 +691,11 @@ impl<'a> Reader<'a> {
         self.borrowed_text().map(Arc::from)
     }
 
-    fn borrowed_text(&mut self) -> Result<&'a str, BatchError> {
+    fn borrowed_text(&mut self) -> Result<Cow<'a, str>, BatchError> {
         let size = self.uint()? as usize;
-        if size > TEXT_BYTES_MAX {
-            return Err(BatchError("text too long"));
-        }
-        std::str::from_utf8(self.take(size)?).map_err(|_| BatchError("text is not UTF-8"))
+        let text = std::str::from_utf8(self.take(size)?);
+        text.map(fitted)
+            .map_err(|_| BatchError("text is not UTF-8"))
     }
 
     fn end(&self) -> Result<(), BatchError> {

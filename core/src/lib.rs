@@ -35,6 +35,7 @@ pub mod ring;
 pub mod rows;
 pub mod taint;
 mod template;
+pub mod text;
 pub mod trace;
 pub mod translation;
 pub mod value;

@@ -12,6 +12,7 @@ use crate::gap::{Cause, Gap, Scope};
 use crate::key::{self, FullKey};
 use crate::origin::{AHEAD, ANY_SOURCE, BOUNDED, DERIVED, EXPLICIT, NONE, Origin, OriginId, STORE};
 use crate::outage::Outage;
+use crate::text::fit;
 
 /// How far an event time may be ahead of the time of storage and still advance a watermark, ns.
 pub const SKEW_MAX: i64 = 60_000_000_000;
@@ -196,21 +197,29 @@ impl News {
         }
     }
 
-    /// Whether a producer may state it for a source.
-    fn is_valid(&self, producer: Tag, source: u64) -> bool {
-        let fits = |text: &str| text.len() <= crate::batch::TEXT_BYTES_MAX;
-        let scope_fits = |gap: &Gap| match &gap.scope {
-            Scope::Key(Some(text)) | Scope::Device(text) => fits(text),
-            _ => true,
+    /// Shorten its keys and devices like those of the events in a batch.
+    fn fit_texts(&mut self) {
+        let fit_scope = |gap: &mut Gap| {
+            if let Scope::Key(Some(text)) | Scope::Device(text) = &mut gap.scope {
+                fit(text);
+            }
         };
         match self {
-            Self::Gap(gap) => scope_fits(gap) && gap.cause != Cause::NotMeasured,
+            Self::Writes(Some(key), _) => fit(key),
+            Self::Gap(gap) => fit_scope(gap),
             Self::Outage(outage) => {
-                scope_fits(&outage.gap)
-                    && outage.gap.cause == Cause::NotMeasured
-                    && outage.device.as_deref().is_none_or(fits)
-                    && source != ANY_SOURCE
+                fit_scope(&mut outage.gap);
+                outage.device.iter_mut().for_each(fit);
             }
+            _ => {}
+        }
+    }
+
+    /// Whether a producer may state it for a source.
+    fn is_valid(&self, producer: Tag, source: u64) -> bool {
+        match self {
+            Self::Gap(gap) => gap.cause != Cause::NotMeasured,
+            Self::Outage(outage) => outage.gap.cause == Cause::NotMeasured && source != ANY_SOURCE,
             Self::GapsEnd(_) | Self::Stopped | Self::Missing(_) => true,
             Self::Retired(_) | Self::Replayed(_) | Self::Reset | Self::Resumed => {
                 source == ANY_SOURCE
@@ -222,7 +231,6 @@ impl News {
             | Self::Stored(_)
             | Self::WrittenBefore(_) => source == 0,
             Self::Unread { .. } => producer == STORE,
-            Self::Writes(Some(key), _) if !fits(key) => false,
             _ => source != ANY_SOURCE,
         }
     }
@@ -401,6 +409,7 @@ impl Report {
                 }
                 _ => {}
             }
+            news.fit_texts();
             if let Some(device) = device {
                 news.set_device(device);
             }

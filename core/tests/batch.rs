@@ -7,6 +7,7 @@ use meshfold_core::event::{Event, EventId, Extra, ParentRange};
 use meshfold_core::format_level::FormatLevel;
 use meshfold_core::origin::{BY_DEVICE, BY_KEY, FLAGS, Origin, OriginId};
 use meshfold_core::taint::{join, normalize};
+use meshfold_core::text::{TEXT_BYTES_MAX, fitted};
 use proptest::prelude::*;
 
 const ROUTE: [u8; 8] = *b"route001";
@@ -102,7 +103,42 @@ fn a_root_event_carries_no_trace_and_gets_its_own_back() {
     );
 }
 
+/// A text around the limit, or far beyond it.
+fn long_text() -> impl Strategy<Value = Arc<str>> {
+    let size = prop_oneof![TEXT_BYTES_MAX - 20..TEXT_BYTES_MAX + 4, Just(20_000)];
+    (size, "[aé漢]{0,8}").prop_map(|(size, end)| format!("{}{end}", "k".repeat(size)).into())
+}
+
 proptest! {
+    #[test]
+    fn no_event_makes_its_batch_unreadable(
+        mut events in batch(), at in any::<prop::sample::Index>(), text in long_text(), count in 0usize..70, seq in 0u64..2,
+    ) {
+        let place = at.index(events.len());
+        let extra = Arc::make_mut(&mut events[place]).extra_mut();
+        for field in [&mut extra.key, &mut extra.correlation, &mut extra.clock, &mut extra.operator, &mut extra.payload_ref] {
+            *field = Some(text.clone());
+        }
+        let id = EventId { producer: PRODUCER, incarnation: LIFE, route: ROUTE, seq };
+        extra.labels = vec![text.clone()];
+        extra.guards = vec!["checked".into(); count];
+        extra.parents = vec![id.range(); count].into();
+        extra.causality = Some(id);
+        let (meta, payload) = encode(&events, FormatLevel::UNRESTRICTED);
+        prop_assert!(meta.len() < 7 * TEXT_BYTES_MAX + 8192);
+        let mut back = decode(&meta, Some(&payload), ROUTE, PRODUCER, LIFE).expect("own encoding");
+        let key = back.remove(place).key.clone().expect("a key");
+        prop_assert!(key.len() <= TEXT_BYTES_MAX);
+        prop_assert_eq!(key == text, text.len() <= TEXT_BYTES_MAX);
+        events.remove(place);
+        prop_assert!(back.iter().eq(events.iter().map(|event| &**event)));
+    }
+
+    #[test]
+    fn shortened_texts_stay_different(a in long_text(), b in long_text()) {
+        prop_assert_eq!(fitted(&a) == fitted(&b), a == b);
+    }
+
     #[test]
     fn what_was_encoded_decodes_to_the_same(events in batch()) {
         let (meta, payload) = encode(&events, FormatLevel::UNRESTRICTED);
@@ -130,8 +166,8 @@ proptest! {
     fn a_scan_finds_the_same_events_as_decoding(events in batch(), mask in any::<u64>()) {
         let (meta, payload) = encode(&events, FormatLevel::UNRESTRICTED);
         let mut rows = Vec::new();
-        scan::each(&meta, |row| rows.push((row.time, row.key))).expect("own encoding");
-        prop_assert_eq!(rows, events.iter().map(|e| (e.time, e.key.as_deref())).collect::<Vec<_>>());
+        scan::each(&meta, |row| rows.push((row.time, row.key.map(Arc::from)))).expect("own encoding");
+        prop_assert_eq!(rows, events.iter().map(|e| (e.time, e.key.clone())).collect::<Vec<_>>());
         let indices: Vec<_> = (0..events.len()).filter(|index| mask >> (index % 64) & 1 == 1).collect();
         let selected = scan::decode_at(&meta, Some(&payload), (ROUTE, PRODUCER, LIFE), &indices);
         prop_assert_eq!(selected, Ok(indices.iter().map(|index| (*events[*index]).clone()).collect()));

@@ -311,13 +311,11 @@ def test_a_number_no_event_can_have_is_refused_and_uses_none(number: int) -> Non
     inlet = graph.links.inlet(r)
     with pytest.raises(WiringError, match="not an event number"):
         event_id(b"producer", b"incarnat", r.tag, number)
-    for call in (
-        lambda: inlet.expect(b"producer", b"incarnat", number),
-        lambda: graph.publish(r, 1.0, epoch=number),
-        lambda: graph.publish(r, 1.0, logical_time=number),
-    ):
-        with pytest.raises(OverflowError):
-            call()
+    with pytest.raises(OverflowError):
+        inlet.expect(b"producer", b"incarnat", number)
+    for name in ("epoch", "logical_time"):
+        with pytest.raises(WiringError, match=f"`{name}` is out of range"):
+            graph.publish(r, 1.0, **{name: number})
     assert (graph.flow.published(r), inlet.producers(), graph.latest(r)) == (0, [], None)
 
 

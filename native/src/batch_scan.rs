@@ -1,5 +1,6 @@
 //! Summarizes and filters the metadata section of a batch, without creating its events.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 
 use meshfold_core::batch::scan;
@@ -42,15 +43,15 @@ pub(crate) fn batch_order(
 pub(crate) fn batch_keys<'a>(
     py: Python<'_>,
     meta: &'a [u8],
-) -> PyResult<(Vec<Option<&'a str>>, Vec<usize>)> {
+) -> PyResult<(Vec<Option<Cow<'a, str>>>, Vec<usize>)> {
     let (mut keys, mut indices) = (Vec::new(), Vec::new());
-    let (mut slots, mut slot) = (HashMap::new(), 0);
+    let (mut slots, mut slot) = (HashMap::<Option<Cow<'a, str>>, usize>::new(), 0);
     scan::each(meta, |row| {
         // Keys usually repeat in the same order, which needs no hashing.
         slot = if slot + 1 < keys.len() { slot + 1 } else { 0 };
         if keys.get(slot) != Some(&row.key) {
-            slot = *slots.entry(row.key).or_insert_with(|| {
-                keys.push(row.key);
+            slot = *slots.entry(row.key).or_insert_with_key(|key| {
+                keys.push(key.clone());
                 indices.push(0);
                 keys.len() - 1
             });
@@ -74,7 +75,7 @@ pub(crate) fn filter_batch(
     let mut indices = Vec::new();
     scan::each(meta, |row| {
         if times.contains(&row.time.into())
-            && (key.is_none() || key == meshfold_core::key::split(row.key).1)
+            && (key.is_none() || key == meshfold_core::key::split(row.key.as_deref()).1)
         {
             indices.push(row.index);
         }

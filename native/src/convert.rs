@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use meshfold_core::batch::{TEXT_BYTES_MAX, TEXTS_MAX};
+use meshfold_core::batch::TEXTS_MAX;
 use meshfold_core::event::EventId;
 use meshfold_core::registry::{DROP_REASONS, Overflow};
 use meshfold_core::taint;
-use pyo3::exceptions::PyValueError;
+use meshfold_core::text::TEXT_BYTES_MAX;
+use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::types::{PyDict, PyString};
 
 use crate::errors::error;
 use crate::event::Event;
@@ -44,32 +45,41 @@ pub(crate) fn taint_bits(py: Python<'_>, taints: &Bound<'_, PyAny>) -> PyResult<
     Ok(bits)
 }
 
-/// Check short texts of an envelope against the limits of the batch format.
+/// Return a text of an envelope. Raises `WiringError` if a batch cannot contain it.
+pub(crate) fn text<'a>(given: &'a Bound<'_, PyAny>, name: &str) -> PyResult<&'a str> {
+    let py = given.py();
+    let string = given.cast::<PyString>();
+    let string = string.map_err(|why| PyTypeError::new_err(format!("argument '{name}': {why}")))?;
+    let text = string.to_str().map_err(|_| {
+        let what = format!("`{name}` contains a lone surrogate, which UTF-8 cannot encode");
+        let fix = "decode its bytes with errors=\"replace\"";
+        error(py, "WiringError", &what, fix, ("item", name))
+    })?;
+    require_fit(py, text, name)?;
+    Ok(text)
+}
+
+/// Raise `WiringError` if a text is too long for an envelope.
+pub(crate) fn require_fit(py: Python<'_>, text: &str, name: &str) -> PyResult<()> {
+    if text.len() <= TEXT_BYTES_MAX {
+        return Ok(());
+    }
+    let what = format!("`{name}` has more than {TEXT_BYTES_MAX} bytes");
+    let fix = "shorten it, or use its hash. A key and its device count together";
+    Err(error(py, "WiringError", &what, fix, ("item", name)))
+}
+
+/// Like `text`, for labels and guards.
 pub(crate) fn texts(
     py: Python<'_>,
     given: &Bound<'_, PyAny>,
     what: &str,
 ) -> PyResult<Vec<Arc<str>>> {
-    let refused = |why: &str| {
-        error(
-            py,
-            "WiringError",
-            why,
-            "use fewer or shorter ones",
-            ("item", what),
-        )
-    };
-    let mut out: Vec<Arc<str>> = Vec::new();
-    for text in given.try_iter()? {
-        let text: String = text?.extract()?;
-        if text.len() > TEXT_BYTES_MAX {
-            let why = format!("{what} of more than {TEXT_BYTES_MAX} bytes");
-            return Err(refused(&why));
-        }
-        out.push(text.into());
-    }
+    let each = given.try_iter()?.map(|one| Ok(text(&one?, what)?.into()));
+    let out: Vec<Arc<str>> = each.collect::<PyResult<_>>()?;
     if out.len() > TEXTS_MAX {
-        return Err(refused(&format!("more than {TEXTS_MAX} {what}")));
+        let why = format!("more than {TEXTS_MAX} {what}");
+        return Err(error(py, "WiringError", &why, "use fewer", ("item", what)));
     }
     Ok(out)
 }

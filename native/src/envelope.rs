@@ -5,11 +5,12 @@ use std::sync::Arc;
 use meshfold_core::engine::{Input, Moment};
 use meshfold_core::event::ParentRange;
 use meshfold_core::trace::{Outside, valid_state};
-use pyo3::exceptions::PyTypeError;
+use pyo3::exceptions::{PyOverflowError, PyTypeError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyInt, PyString};
 
-use crate::convert::{id, taint_bits, texts};
+use crate::convert::{self, id, taint_bits, texts};
+use crate::errors::error;
 use crate::event::Event;
 use crate::keys::full_key;
 use crate::values::instant;
@@ -37,7 +38,7 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
         let name: String = name.extract()?;
         input.is_dated |= name == "time";
         match name.as_str() {
-            "time" if !value.is_exact_instance_of::<PyInt>() && value.hasattr("tzinfo")? => {
+            "time" if value.is_exact_instance_of::<PyInt>() || value.hasattr("tzinfo")? => {
                 input.time = instant(&value)?;
             }
             "time" => input.time = of(&name, &value)?,
@@ -46,7 +47,7 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
                 input.key = Some(text(&name, &module.call_method1("plain_key", (value,))?)?);
             }
             "key" => input.key = Some(text(&name, &value)?),
-            "device" => device = Some(of(&name, &value)?),
+            "device" => device = Some(convert::text(&value, &name)?.to_owned()),
             "parents" => set_parents(&mut input, &value)?,
             // These are not public: only consumers pass them.
             "_result" => input.result = of(&name, &value)?,
@@ -127,6 +128,9 @@ fn of<'py, T: for<'a> FromPyObject<'a, 'py>>(name: &str, value: &Bound<'py, PyAn
         if failure.is_instance_of::<PyTypeError>(value.py()) {
             let why = failure.value(value.py());
             PyTypeError::new_err(format!("argument '{name}': {why}"))
+        } else if failure.is_instance_of::<PyOverflowError>(value.py()) {
+            let what = format!("`{name}` is out of range");
+            error(value.py(), "WiringError", &what, "", ("item", name))
         } else {
             failure
         }
@@ -134,5 +138,5 @@ fn of<'py, T: for<'a> FromPyObject<'a, 'py>>(name: &str, value: &Bound<'py, PyAn
 }
 
 fn text(name: &str, value: &Bound<'_, PyAny>) -> PyResult<Arc<str>> {
-    Ok(of::<String>(name, value)?.into())
+    Ok(convert::text(value, name)?.into())
 }

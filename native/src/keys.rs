@@ -6,6 +6,7 @@ use meshfold_core::operator::partition_of;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
+use crate::convert::{require_fit, text};
 use crate::errors::error;
 
 /// The number of hash slots. Most numbers of partitions divide it.
@@ -29,16 +30,23 @@ pub(crate) fn full_key(py: Python<'_>, device: Option<&str>, key: FullKey) -> Py
         let fix = "pass the name of the device, or None";
         return Err(error(py, "WiringError", what, fix, ("item", "device")));
     }
-    Ok(key::join(device, key))
+    let full = key::join(device, key);
+    require_fit(py, full.as_deref().unwrap_or_default(), "key")?;
+    Ok(full)
 }
 
 /// Return the full key of a key, or of a pair `(device, key)`.
 pub(crate) fn given_key(given: &Bound<'_, PyAny>) -> PyResult<FullKey> {
     if !given.is_instance_of::<PyTuple>() {
-        return Ok(key::join(None, Some(given.extract::<&str>()?.into())));
+        return full_key(given.py(), None, Some(text(given, "key")?.into()));
     }
-    let (device, key): (String, Option<String>) = given.extract()?;
-    full_key(given.py(), Some(&device), key.map(Into::into))
+    let (device, key): (Bound<'_, PyAny>, Option<Bound<'_, PyAny>>) = given.extract()?;
+    let key = key.as_ref().map(|key| text(key, "key")).transpose()?;
+    full_key(
+        given.py(),
+        Some(text(&device, "device")?),
+        key.map(Into::into),
+    )
 }
 
 /// Return the device and the key.

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use meshfold_core::key::SEPARATOR;
 use meshfold_core::operator::Column;
 use meshfold_core::operator::chunk::Packed;
 use meshfold_core::payload::Payload;
@@ -13,8 +14,10 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyFloat, PyList, PyTuple};
 
 use crate::codec::encode;
+use crate::convert::text;
 use crate::errors::error;
 use crate::graph::GraphBase;
+use crate::keys::full_key;
 use crate::route::RouteBase;
 
 /// Maximum number of bytes to reserve before the size of a list is known.
@@ -226,8 +229,19 @@ pub(crate) fn publish_all(
     r: &Bound<'_, RouteBase>,
     values: &Bound<'_, PyAny>,
     times: Option<&Bound<'_, PyAny>>,
-    keys: Option<Vec<String>>,
+    keys: Option<Vec<Bound<'_, PyAny>>>,
 ) -> PyResult<(u64, u64)> {
+    let checked = |key: &Bound<'_, PyAny>| -> PyResult<String> {
+        let key = text(key, "keys")?;
+        if key.starts_with(SEPARATOR) {
+            // Its full key is longer.
+            full_key(py, None, Some(key.into()))?;
+        }
+        Ok(key.to_owned())
+    };
+    let keys: Option<Vec<String>> = keys
+        .map(|keys| keys.iter().map(checked).collect())
+        .transpose()?;
     let times = times.map(|times| whole_numbers(py, times)).transpose()?;
     graph.publish_slices(py, r, values, times.as_deref(), keys.as_deref())
 }

@@ -230,8 +230,10 @@ pub(crate) fn take_key(key: &Bound<'_, PyAny>, deferred_drops: &DeferredDrops) -
 /// Convert an instant, which is a `datetime` or an int, to ns.
 #[inline]
 pub(crate) fn instant(time: &Bound<'_, PyAny>) -> PyResult<i64> {
-    time.extract().or_else(|failure| {
-        if !time.hasattr("tzinfo")? {
+    time.extract().or_else(|failure: PyErr| {
+        let is_out_of_range =
+            failure.is_instance_of::<pyo3::exceptions::PyOverflowError>(time.py());
+        if !is_out_of_range && !time.hasattr("tzinfo")? {
             return Err(failure);
         }
         let module = time.py().import("meshfold_core.durations")?;

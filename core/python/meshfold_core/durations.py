@@ -29,6 +29,7 @@ __all__ = (
     "positive_ns",
     "text_ns",
     "to_seconds",
+    "unbounded_ns",
 )
 
 #: A `timedelta`, or a number and one of the units ns, us, ms, s, m, h and d, such as `"1.5s"`.
@@ -147,12 +148,23 @@ def bound_ns(bound: TimeBound, name: str) -> int:
                 bound, name, "write it as 2026-03-02, 2026-03-02T08:00Z, or 2h for two hours ago"
             ) from None
     if isinstance(bound, datetime) or not isinstance(bound, date):
-        return instant_ns(bound, name)
-    return instant_ns(datetime(bound.year, bound.month, bound.day, tzinfo=UTC), name)
+        return unbounded_ns(bound, name)
+    return unbounded_ns(datetime(bound.year, bound.month, bound.day, tzinfo=UTC), name)
 
 
 def instant_ns(instant: Instant, name: str) -> int:
-    """Convert an instant to nanoseconds since the Unix epoch, without rounding.
+    """Convert an instant to the nanoseconds since the Unix epoch that an event or a timer can have.
+
+    :raises WiringError: the same as for `unbounded_ns`, and if they exceed 64 bits
+    """
+    if not -(1 << 63) <= (ns := unbounded_ns(instant, name)) < 1 << 63:
+        what = f"{name} is out of range" + (f": {instant}" if isinstance(instant, datetime) else "")
+        raise WiringError(what, fix="use the years 1678 to 2261", item=name)
+    return ns
+
+
+def unbounded_ns(instant: Instant, name: str) -> int:
+    """Convert an instant of any year to nanoseconds since the Unix epoch, without rounding.
 
     :raises WiringError: if it is neither an int nor a `datetime` with a time zone
     """

@@ -2,6 +2,8 @@
 //!
 //! Fields that are skipped are not validated, so a scan accepts some batches that `decode` rejects.
 
+use std::borrow::Cow;
+
 use super::{
     BatchError, HAS_ALL, HAS_CAUSALITY, HAS_CLOCK, HAS_CORRELATION, HAS_EPOCH, HAS_GUARDS, HAS_KEY,
     HAS_LABELS, HAS_LOGICAL, HAS_OPERATOR, HAS_ORIGIN, HAS_PARENTS, HAS_QOS, HAS_REF, HAS_RESULT,
@@ -21,7 +23,7 @@ pub struct Row<'a> {
     /// Its event time, ns.
     pub time: i64,
     /// Its key.
-    pub key: Option<&'a str>,
+    pub key: Option<Cow<'a, str>>,
     /// Whether its trace is recorded.
     pub sampled: bool,
     /// Its taints.
@@ -104,7 +106,7 @@ fn key_among_fields<'a>(
     has: u64,
     published: &mut i64,
     taints: &mut u64,
-) -> Result<Option<&'a str>, BatchError> {
+) -> Result<Option<Cow<'a, str>>, BatchError> {
     if has & !HAS_ALL != 0 {
         return Err(BatchError("unknown field"));
     }

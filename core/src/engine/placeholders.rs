@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use super::{Engine, Kind};
-use crate::batch::TEXT_BYTES_MAX;
 use crate::event::Event;
 use crate::key::{self, FullKey, SEPARATOR};
 use crate::origin::OriginId;
 use crate::progress::Progress;
+use crate::text::fitted;
 
 /// The label of the edge from a route to one with placeholders.
 const LABEL: &str = "placeholder";
@@ -78,10 +78,7 @@ pub fn with_device(given: FullKey, device: &str) -> FullKey {
         full.push(SEPARATOR);
         full.push_str(key);
     }
-    while full.len() > TEXT_BYTES_MAX {
-        full.pop();
-    }
-    Some(full.into())
+    Some(fitted(&full).into())
 }
 
 fn begins_with(own: &str, device: &str) -> bool {

@@ -13,6 +13,7 @@ use crate::origin::{Origin, WriterId, digest};
 use crate::progress::{News, Progress};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
+use crate::text::TEXT_BYTES_MAX;
 use crate::trace::{Link, TraceContext};
 use crate::value::Value;
 
@@ -190,7 +191,10 @@ impl Item {
             return Err("the partition key is not a text, int, float or bool");
         }
         let device = key::device(self.key.as_deref()).filter(|_| per_device);
-        Ok(key::join(device, key))
+        match key::join(device, key) {
+            Some(full) if full.len() > TEXT_BYTES_MAX => Err("the key is longer than 4,096 bytes"),
+            full => Ok(full),
+        }
     }
 
     /// Give the item the key that a function of `key_by` has returned.

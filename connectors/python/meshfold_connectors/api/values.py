@@ -9,7 +9,7 @@ from msgspec import UNSET, UnsetType
 
 from meshfold_connectors.api import messages
 from meshfold_core.durations import instant_ns
-from meshfold_core.errors import DecodeError, EncodeError, WiringError
+from meshfold_core.errors import DecodeError, EncodeError
 from meshfold_core.history.gap import time_text
 from meshfold_core.model.event import Event
 from meshfold_core.model.results import bounds_of
@@ -39,11 +39,7 @@ def or_unset[T](value: T | None) -> T | UnsetType:
 
 def time_ns(time: datetime | UnsetType) -> int | None:
     """Return a time in nanoseconds. Raises `WiringError` if that exceeds 64 bits."""
-    if isinstance(time, UnsetType):
-        return None
-    if not 1678 <= time.year <= 2261:
-        raise WiringError(f"{time} is out of range", fix="use the years 1678 to 2261", item="time")
-    return instant_ns(time, "time")
+    return None if isinstance(time, UnsetType) else instant_ns(time, "time")
 
 
 def json_schema(descriptor: dict[str, Any]) -> dict[str, Any]:

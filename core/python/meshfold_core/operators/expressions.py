@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias, Union, cast
 from uuid import UUID
 
-from meshfold_core.durations import instant_ns
+from meshfold_core.durations import unbounded_ns
 from meshfold_core.errors import WiringError
 from meshfold_core.model.keys import plain_key
 from meshfold_core.operators.expression_form import apply
@@ -334,7 +334,7 @@ def form_of(operand: object) -> Any:
     if isinstance(operand, Expr):
         return operand.form
     if isinstance(operand, datetime.datetime):
-        operand = instant_ns(operand, "a time in an expression")
+        operand = unbounded_ns(operand, "a time in an expression")
     operand = plain_key(operand)
     if (scalar := plain_scalar(operand)) is not None:
         operand = scalar

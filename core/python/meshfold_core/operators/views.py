@@ -15,7 +15,7 @@ from uuid import UUID
 
 import msgspec
 
-from meshfold_core.durations import instant_ns
+from meshfold_core.durations import unbounded_ns
 from meshfold_core.model.keys import plain_key
 from meshfold_core.operators.field_types import FREE_USES, Use, refusal
 from meshfold_native import plain_scalar
@@ -83,7 +83,7 @@ def _converted(path: FieldPath, part: Any, uses: list[Use]) -> tuple[Any, bool] 
     if (scalar := plain_scalar(part)) is not None:
         return scalar, False
     if isinstance(part, datetime.datetime) and (part.tzinfo is not None or uses != ["same"]):
-        return instant_ns(part, path_text(path)), False
+        return unbounded_ns(part, path_text(path)), False
     if isinstance(part, enum.Enum | UUID | Decimal | datetime.date):
         plain = plain_key(part)
         return plain if type(plain) in _NATIVE else str(plain), False
