@@ -20,7 +20,6 @@ from meshfold_mesh.consumers.checkpoints.changelog_state import ChangelogState
 from meshfold_mesh.consumers.checkpoints.records import (
     CHANGELOG_RECORD,
     FRAME_BYTES,
-    LEASE_COMMITS,
     Commit,
     OutputBatch,
 )
@@ -36,6 +35,7 @@ from meshfold_mesh.consumers.failover.commit_limit import BYTES_MIN, CommitLimit
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import ProducerId, Sections
 from meshfold_mesh.member.consumer_names import TaskName
+from meshfold_mesh.protocol.commit_numbers import LEASE_COMMITS
 from meshfold_mesh.protocol.store import WRITERS_TOLD_MAX
 from meshfold_testing.simulation import Simulation
 from security.tests.parties import Mesh, Party

@@ -25,13 +25,14 @@ from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
 from meshfold.security import Capability
-from meshfold_mesh.consumers.checkpoints.records import LEASE_COMMITS, commits_between, next_number
+from meshfold_mesh.consumers.checkpoints.records import commits_between, next_number
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.consumers.failover import failover_supervisor
 from meshfold_mesh.consumers.failover.changelog import PAUSE_RECORDS
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol import limits
+from meshfold_mesh.protocol.commit_numbers import LEASE_COMMITS
 from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, GROUP_LEADER, CandidateReport, GroupName
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant

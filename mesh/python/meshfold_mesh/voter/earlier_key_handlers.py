@@ -114,4 +114,7 @@ class EarlierKeyHandlers:
             return False
         if address.site is not None and self._control.rules.is_open:
             return True
-        return not is_limited and epochs >= catalog.usage(address.text, head.generation).snapshots.key_epochs
+        needed = catalog.usage(address.text, head.generation).snapshots.key_epochs
+        # Before format level 5, the voters saved any epochs that a writer stated.
+        is_invented = needed > self._control.policy_store.record.epochs.timeline(address.tokens)[-1][1]
+        return not is_limited and (is_invented or epochs >= needed)

@@ -15,6 +15,7 @@ from meshfold_core.operators.layers import Piece
 from meshfold_core.operators.state_changes import Increment
 from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_mesh.durable.position import ProducerPosition
+from meshfold_mesh.protocol.commit_numbers import LEASE_COMMITS
 
 __all__ = (
     "CHANGELOG_RECORD",
@@ -38,12 +39,6 @@ RECORD_BYTES: Final = 4 * 1024 * 1024
 FRAME_BYTES: Final = 1024
 #: A state in named parts. An increment is appended to the part of the last commit.
 SavedParts: TypeAlias = Mapping[str, bytes | Increment]
-
-#: The commit numbers of a run start at its token times this constant, so they are higher than those of all
-#: earlier runs, including lost ones. A run may have more commits than this: tokens are indexes in the control
-#: log, which gets an entry for each mark, and marks are far fewer commits apart. After restores, a token has
-#: up to 49 bits, and the product must fit into 63 bits.
-LEASE_COMMITS: Final = 1 << 12
 
 
 def framed(data: bytes) -> bytes:

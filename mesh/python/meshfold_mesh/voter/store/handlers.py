@@ -28,6 +28,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Call, Empty
+from meshfold_mesh.protocol.commit_numbers import LEASE_COMMITS
 from meshfold_mesh.protocol.consumers import CONSUMER_SYNC, ListedTask, SyncTask
 from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, SITES_MAX, LocatedRoute, LocateRoute
@@ -695,9 +696,14 @@ class StoreHandlers:
                 and query.before_seq <= end
             )
             if valid and is_latest:
-                await ledger.record_snapshot(query, address)
+                # Any writer can state any number, and the ledger keeps the highest. A lower one is harmless.
+                tokens = parse_address(address).tokens
+                epochs = self._trust.policy.record.epochs.vector(tokens, self._me.clock.now_ms())
+                await ledger.record_snapshot(query, address, epochs)
             elif valid:
-                await ledger.trim(address, query.before_seq, query.mark)
+                # The commits of the next lease begin above this.
+                mark_max = (self._catalog.applied_index + 1) * LEASE_COMMITS
+                await ledger.trim(address, query.before_seq, min(query.mark, mark_max))
             return TrimResponse(valid)
 
     async def purge(self, sender: Identity, query: PurgeRequest) -> PurgeResponse:

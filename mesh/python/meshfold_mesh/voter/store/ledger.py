@@ -484,9 +484,10 @@ class Ledger:
         """See `RouteUsages.trim`."""
         await self._usages.trim(address, before_seq, mark)
 
-    async def record_snapshot(self, query: TrimRequest, address: str) -> None:
+    async def record_snapshot(self, query: TrimRequest, address: str, epochs: tuple[int, ...]) -> None:
         """See `RouteUsages.record_snapshot`."""
-        await self._usages.record_snapshot(query, address)
+        now_ns = max((await self._stream.info(self.head.stream)).now_ns, self.counted.time_ns)
+        await self._usages.record_snapshot(query, address, epochs, now_ns)
 
     async def accept_losses(self, addresses: list[str]) -> int:
         """See `RouteUsages.accept_losses`."""

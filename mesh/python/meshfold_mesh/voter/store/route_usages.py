@@ -256,19 +256,24 @@ class RouteUsages:
         self._unscheduled.add(address)
         await self._save_floors([address])
 
-    async def record_snapshot(self, query: TrimRequest, address: str) -> None:
+    async def record_snapshot(
+        self, query: TrimRequest, address: str, epochs: tuple[int, ...], now_ns: int
+    ) -> None:
         """Record a snapshot of latest values.
 
         Unless the route has a history or is a mirror, remove what it includes.
+
+        :param epochs: those of the route's present key
+        :param now_ns: the time of the broker
         """
         usage = self.of(address)
-        usage.snapshots.key_epochs = max(usage.snapshots.key_epochs, query.key_epochs)
+        usage.snapshots.key_epochs = min(max(usage.snapshots.key_epochs, query.key_epochs), epochs)
         if is_mirror(address):
             usage.snapshots.replaced_seq = max(usage.snapshots.replaced_seq, query.before_seq - 1)
         elif self._routes[address].delivery != HISTORY_AND_LATEST:
             return await self.trim(address, query.before_seq)
         elif query.before_seq - 1 > usage.snapshots.compacted.seq:
-            usage.snapshots.compacted = StreamOffset(query.before_seq - 1, query.stored_ns)
+            usage.snapshots.compacted = StreamOffset(query.before_seq - 1, min(query.stored_ns, now_ns))
         self._unscheduled.add(address)
         await self.expire({address}, 0)
         if is_mirror(address):

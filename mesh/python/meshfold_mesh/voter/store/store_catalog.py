@@ -436,6 +436,11 @@ class StoreCatalog:
         return self._log.leading_term
 
     @property
+    def applied_index(self) -> int:
+        """The last entry of the control log that this voter has applied. No fencing token is higher."""
+        return self._log.state.applied
+
+    @property
     def streams(self) -> StreamRules:
         """Which stream has which route."""
         return self.rules.current.streams
