@@ -51,6 +51,9 @@ __all__ = (
 class MeshfoldError(Exception):
     """The base class of all Meshfold errors.
 
+    `retryable` says that repeating the call can help, and publishes no event twice. An error with the field
+    `pending` is never retryable, whatever its class: the call has had an effect, or still continues.
+
     :param what: what happened, and to which route, file or setting
     :param fix: what the user can do to resolve the error
     :param fields: structured details, available as attributes with the same names
@@ -64,6 +67,8 @@ class MeshfoldError(Exception):
         self.what = what
         self.fix = fix
         self.fields = fields
+        if fields.get("pending"):
+            vars(self)["retryable"] = False
 
     def __getattr__(self, name: str) -> object:
         fields = self.__dict__.get("fields", {})

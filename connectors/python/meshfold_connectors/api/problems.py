@@ -38,6 +38,9 @@ def _status_of(error: MeshfoldError) -> int:
     status = error.fields.get("http_status")
     if isinstance(status, HTTPStatus):
         return status.value
+    if error.fields.get("pending"):
+        # Clients and proxies repeat a request after 429 or 503.
+        return 504
     if error.fields.get("reason") == "limit":
         return 429
     if error.fields.get("because") == "conflict":

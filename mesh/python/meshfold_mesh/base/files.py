@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import os
 import threading
 from collections.abc import Callable, Generator
@@ -10,12 +11,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from meshfold_core.errors import ConfigError
+from meshfold_core.errors import ConfigError, StoreUnavailable
 from meshfold_core.files import replace_file
 
 __all__ = (
     "FileWriter",
     "as_config_error",
+    "as_store_error",
     "read_named",
     "read_named_text",
     "resolves_outside",
@@ -34,6 +36,24 @@ def as_config_error(action: str) -> Generator[None]:
     except OSError as error:
         raise ConfigError(
             f"cannot {action}: {error.filename}: {error.strerror}", item=str(error.filename)
+        ) from error
+
+
+@contextlib.contextmanager
+def as_store_error(action: str, folder: Path) -> Generator[None]:
+    """Turn an `OSError` of a block that writes to a state directory into `StoreUnavailable`."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno is None:
+            raise
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        path = str(error.filename or folder)
+        raise StoreUnavailable(
+            f"cannot {action}: {path}: {error.strerror}",
+            fix="free some space on that disk" if is_full else "check that disk, and the owner of the folder",
+            path=path,
+            because="full" if is_full else "unreadable",
         ) from error
 
 

@@ -7,8 +7,9 @@ from typing import Any
 
 from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import Duration, to_seconds
-from meshfold_core.errors import TransportTimeout, WiringError
+from meshfold_core.errors import MeshfoldError, TransportTimeout, WiringError
 from meshfold_core.guesses import explain_guesses
+from meshfold_mesh.base.pending import raise_pending
 from meshfold_mesh.base.unawaited_errors import ErrorWatch
 
 __all__ = ("DeferredReply", "Reply", "is_running_loop", "iterate_in")
@@ -93,11 +94,17 @@ class Reply[T]:
             if self._future.done():
                 raise
             self._watch_for_error()
-            raise TransportTimeout(f"no result within {timeout} s", timeout_s=timeout) from None
+            fix = "the call itself continues, so do not repeat it"
+            raise TransportTimeout(
+                f"no result within {timeout} s", fix=fix, timeout_s=timeout, pending=True
+            ) from None
 
 
 class DeferredReply[T](Reply[T]):
-    """A value that is returned after a wait. The wait begins only when somebody asks for the value."""
+    """A value that is returned after a wait for queued events, whose errors are not retryable.
+
+    The wait begins only when somebody asks for the value.
+    """
 
     def __init__(self, wait: Callable[[], Reply[None]], value: T, loop: asyncio.AbstractEventLoop) -> None:
         self._wait = wait
@@ -105,13 +112,19 @@ class DeferredReply[T](Reply[T]):
         self._loop = loop
 
     def __await__(self) -> Generator[Any, None, T]:
-        yield from self._wait().__await__()
+        try:
+            yield from self._wait().__await__()
+        except MeshfoldError as error:
+            raise_pending(error)
         return self._value
 
     def result(self, timeout: Duration | None = None) -> T:
         """See `Reply.result`."""
         reject_in_loop("result()", "await the reply. The call itself continues", self._loop)
-        self._wait().result(timeout)
+        try:
+            self._wait().result(timeout)
+        except MeshfoldError as error:
+            raise_pending(error)
         return self._value
 
 

@@ -150,7 +150,9 @@ class SourceStore:
 
         :param is_stamped: whether their times are from this node's clock
         :raises WiringError: if the program has closed the bridge of one of the source's routes
+        :raises GrantRevoked: if the node was retired. The peer then keeps the readings
         """
+        self.share.require_member()
         self._origins.is_stamping = is_stamped
         await poll_until(
             lambda: all(

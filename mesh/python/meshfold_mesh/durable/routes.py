@@ -310,7 +310,7 @@ class DurableRoutes:
         for share in list(self._shares.values()):
             if share.state != "closed" and route.addr.covers(share.route.addr):
                 with contextlib.suppress(Fenced):
-                    await share.reached("local" if share.route.local else "broker", timeout_s)
+                    await share.wait_for_published("local" if share.route.local else "broker", timeout_s)()
 
     def follow_latest(
         self, route: Route[Any], selection: Selection, timeout_s: float, *, offline: bool
@@ -391,7 +391,7 @@ class DurableRoutes:
                 fix='declare the route with retention="7d", and share it',
                 item=event.route.text,
             )
-        await shared.reached("broker", timeout_s)
+        await shared.wait_for_published("broker", timeout_s)()
         await self.payloads.store(event, shared.options, timeout_s)
 
     def writer(

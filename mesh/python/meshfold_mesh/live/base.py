@@ -10,7 +10,7 @@ from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.forks import check_process
-from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.base.reply import DeferredReply, Reply
 from meshfold_mesh.base.supervised import Supervised
 
 __all__ = ("Bridge", "Level", "Publisher", "Subscriber")
@@ -80,7 +80,8 @@ class Publisher(Bridge):
     def reached(self, level: Level, timeout: Duration | None = 30.0) -> Reply[None]:
         """Wait until all events published on this durable route before the call have reached a level.
 
-        An error does not withdraw the events. Those that were not dropped are stored as soon as possible.
+        An error does not withdraw the events, so none is `retryable`. Those that were not dropped are stored
+        as soon as possible, and you can call this method again.
 
         :param level: `local` (written to this node's disk), `broker` (also stored by the broker), `processed`
             (covered by the saved offset of a consumer) or `replicated` (stored at another site)
@@ -101,10 +102,14 @@ class Publisher(Bridge):
                 f"{level!r} is not an acknowledgement level", fix=f"use {', '.join(LEVELS)}", item="level"
             )
         check_process(self._pid)
-        return self.wait_for_published(level, timeout)()
+        reply = self.wait_for_published(level, timeout)()
+        return DeferredReply(lambda: reply, None, self._loop)
 
     def wait_for_published(self, level: Level, timeout_s: float | None) -> Callable[[], Reply[None]]:
-        """Return a function that begins `reached` for the events published until now. It has its errors."""
+        """Return a function that begins `reached` for the events published until now.
+
+        It has the same errors, but they can be `retryable`.
+        """
         raise WiringError(
             f"this bridge does not store {self.route.text}",
             fix='declare the route with retention="7d", and share it',

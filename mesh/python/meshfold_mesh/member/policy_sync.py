@@ -13,7 +13,14 @@ from pathlib import Path
 from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import ConfigError, FrameRejected, KeyMissing, NoQuorum, UnsupportedFormat
+from meshfold_core.errors import (
+    ConfigError,
+    FrameRejected,
+    GrantRevoked,
+    KeyMissing,
+    NoQuorum,
+    UnsupportedFormat,
+)
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import Message, Subscribed
 from meshfold_core.record_codec import RUNNING_LEVEL_MIN, check_level, without_level
@@ -344,9 +351,22 @@ class PolicySync:
         own = self._me.identity.tag
         if any(tag == own for tag, _ in record.decided) and own not in self._trust.starts.fenced:
             self._diagnostics.problems.clear(OTHER_LIFE)
+        self._follow_retirement(record)
         self._erase_shredded(record)
         self._notify(record)
         self.pending.release()
+
+    @property
+    def retirement(self) -> GrantRevoked | None:
+        """The error with which this node rejects events, if the policy shows that it was retired."""
+        return self._trust.retirement
+
+    def _follow_retirement(self, record: PolicyRecord) -> None:
+        self._trust.is_revoked = self._me.identity.node_pub in record.revoked
+        if error := self._trust.retirement:
+            self._diagnostics.problems.report("retired", error.what, fix=error.fix)
+        else:
+            self._diagnostics.problems.clear("retired")
 
     def _notify(self, record: PolicyRecord) -> None:
         book = self._trust.book

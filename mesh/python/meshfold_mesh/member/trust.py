@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from meshfold_core.errors import FrameRejected, GrantDenied, MeshfoldError
+from meshfold_core.errors import FrameRejected, GrantDenied, GrantRevoked, MeshfoldError
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -62,6 +62,8 @@ class MeshTrust:
         self.starts = IncarnationRegistry()
         #: by the tag of a voter: whether its last heartbeat named this node as a clone
         self.sees_us_twice: dict[bytes, bool] = {}
+        #: whether the policy revokes the key of this node. A server that rejects its logins proves nothing
+        self.is_revoked = False
         self.wildcard_routes = WildcardRoutes(me)
         self.grant_rates = GrantRateLimiter()
         self.claims = RouteClaims(self.book, me.clock.mono_ns)
@@ -108,6 +110,29 @@ class MeshTrust:
         recorded = self.directory.recorded
         return identity.node_pub in self.book.policy.revoked or (
             recorded is not None and recorded.is_retired(identity.node_pub)
+        )
+
+    def require_member(self) -> None:
+        """Check that this node has not learned of its own retirement.
+
+        :raises GrantRevoked: if it has
+        """
+        if self.is_revoked:
+            raise self._retired()
+
+    @property
+    def retirement(self) -> GrantRevoked | None:
+        """The error of `require_member`, if there is one."""
+        return self._retired() if self.is_revoked else None
+
+    def _retired(self) -> GrantRevoked:
+        return GrantRevoked(
+            f"{self._me.name} was retired, so the mesh accepts no more events from it",
+            fix="its unsent events stay in its folder. To join again with a token, move that folder away",
+            principal=self._me.name,
+            action="OWN",
+            route="",
+            because="retired",
         )
 
     def require_voter(self, member: Identity) -> None:
@@ -167,6 +192,7 @@ class MeshTrust:
         """
         if self.allows(action, route):
             return
+        self.require_member()
         try:
             self.book.require(self._me.identity.tag, action, route.addr)
         except MeshfoldError as error:

@@ -14,12 +14,21 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import EncodeError, Fenced, QueueFull, TooLarge, TransportTimeout, WiringError
+from meshfold_core.errors import (
+    EncodeError,
+    Fenced,
+    MeshfoldError,
+    QueueFull,
+    TooLarge,
+    TransportTimeout,
+    WiringError,
+)
 from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, max_age_ns
+from meshfold_mesh.base.pending import raise_pending
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.producer_keys import run_key
 from meshfold_mesh.consumers.checkpoints.outputs import BATCH_BYTES_MAX, Outputs
@@ -148,6 +157,7 @@ class Appender:
         """See `node.bridge.append`."""
         self._durable.log.require_ownership(route)
         self._durable.log.secrecy.require(route)
+        events: list[Event[T]] = []
         try:
             async with asyncio.timeout(timeout_s):
                 group = b""
@@ -155,7 +165,6 @@ class Appender:
                     group = await self._group(route, token.version)
                     producer = None if producer is None else f"{token.name}/{producer}"
                 writer = await self._writer(route, declares=not records)
-                events: list[Event[T]] = []
                 if records and producer is not None and sequence is not None:
                     writer, events = await self._add_named(route, records, _id_of(producer, group), sequence)
                 elif records:
@@ -167,13 +176,20 @@ class Appender:
             if producer is not None and output is not None and output.used.is_scanning:
                 what = "the voters or the broker have not responded, so this node could not check the"
                 what += " sequence numbers"
-            raise TransportTimeout(
+            failure: MeshfoldError = TransportTimeout(
                 f"{what} of {route.text} within {timeout_s:g} s",
-                fix="the events may still be stored, so retry only with the same producer and sequence",
+                fix="" if producer is None else "retry with the same producer and sequence",
                 subject=route.text,
                 timeout_s=timeout_s,
-            ) from None
-        return events
+            )
+        except MeshfoldError as error:
+            failure = error
+        else:
+            return events
+        # Readers drop the retry of a named producer.
+        if events and producer is None:
+            raise_pending(failure)
+        raise failure
 
     async def _group(self, route: Route[Any], version: str) -> bytes:
         """Return the producer group in which this node writes for tokens."""

@@ -173,4 +173,7 @@ def selection_of(since: Position | None, until: TimeBound | None, key: object, d
         raise WiringError(
             f"device cannot be {device!r}", fix="pass a str, as in `event.device`", item="device"
         )
+    for name, text in (("key", key), ("device", device)):
+        if text and text != text.encode(errors="replace").decode():
+            raise WiringError(f"{name} contains a lone surrogate, which no event has", item=name)
     return Selection(since_ns, until_ns, key, device)

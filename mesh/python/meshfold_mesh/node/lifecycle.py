@@ -18,7 +18,9 @@ from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.kernel import set_device_host
 from meshfold_core.model.clocks import SystemClock
+from meshfold_mesh.base.files import as_store_error
 from meshfold_mesh.base.forks import check_process, register_after_fork
+from meshfold_mesh.base.pending import is_transient_error
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.shutdown import current_caller
 from meshfold_mesh.member.context import Context
@@ -197,7 +199,8 @@ class NodeLifecycle:
         self._serve_health(self._loop)
         try:
             if self.replica is not None:
-                self._enrolment = await self.replica.prepare()
+                with as_store_error(f"start {self._name}", self._context.state_dir):
+                    self._enrolment = await self.replica.prepare()
             session = Session(
                 self._name,
                 self._context,
@@ -209,7 +212,8 @@ class NodeLifecycle:
             )
             self._session = session
             session.me.shutdown.owner = current_caller()
-            await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=self._is_command)
+            with as_store_error(f"start {self._name}", self._context.state_dir):
+                await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=self._is_command)
             if self.replica is not None:
                 self.replica.start(session)
             self._start_devices(session)
@@ -231,7 +235,7 @@ class NodeLifecycle:
 
     async def _check_login(self, error: BaseException | None) -> None:
         """Raise `GrantDenied` if a command got no response because its login was revoked."""
-        is_transient = isinstance(error, MeshfoldError) and error.retryable
+        is_transient = isinstance(error, MeshfoldError) and is_transient_error(error)
         if is_transient and self._is_command and self._session is not None:
             await self._session.connection.transport.check_login()
 

@@ -357,12 +357,13 @@ class Node:
         :param until: the acknowledgement level to wait for on a durable route: `local`, `broker`, `processed`
             or `replicated`. See `Publisher.reached`.
             Passing it flushes the route without waiting for `linger`
-        :param timeout: how long to wait for the acknowledgement. A timeout does not withdraw the event, so
-            publishing it again would create a duplicate
+        :param timeout: how long to wait for the acknowledgement. A timeout does not withdraw the event, nor
+            does a full disk. Publish again only after an error that is `retryable`
         :param envelope: `key`, `time` and the other options of `Graph.publish`
         :raises EncodeError: if the value does not match the schema. Nothing is published
-        :raises WiringError: if the node is not connected, or if `until` is passed for a live route. Nothing
-            is published
+        :raises WiringError: if the node is not connected, if the key or the time is invalid, or if `until` is
+            passed for a live route. Nothing is published
+        :raises GrantRevoked: if the node was retired. Nothing is published
         :raises MeshfoldError: the same errors as `NodeBridge.share` and `Publisher.reached`
         """
         return self._routes.publish(r, value, until, timeout, envelope)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from meshfold_consensus import Fence, Token
 from meshfold_core.concurrency.blocking import reject_in_loop
 from meshfold_core.durations import Duration, to_seconds
-from meshfold_core.errors import TransportTimeout, WiringError, WouldBlock
+from meshfold_core.errors import MeshfoldError, TransportTimeout, WiringError, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.arguments import check_choice
@@ -23,6 +23,7 @@ from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.position import ParsedPosition, Position, parse_position
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, check_route
+from meshfold_mesh.base.pending import raise_pending
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import DeferredReply, Reply, iterate_in
 from meshfold_mesh.delivery.current_inputs import with_current_inputs
@@ -134,7 +135,10 @@ class NodeRoutes:
             if waits:
                 await bridge.reached(level, timeout_s)
             elif not is_stored and bridge.state != "ready":
-                await _wait_for_discovery(bridge, min(timeout_s, ANNOUNCE_S))
+                try:
+                    await _wait_for_discovery(bridge, min(timeout_s, ANNOUNCE_S))
+                except MeshfoldError as error:
+                    raise_pending(error)
             return published
 
         return self._lifecycle.reply(finish())
@@ -164,9 +168,10 @@ class NodeRoutes:
 
         async def publish_parts() -> None:
             for start in range(0, batch.count, PART_EVENTS):
-                await (
-                    bridge.reached("local", timeout_s) if is_stored else _wait_until_sent(bridge, timeout_s)
-                )
+                if is_stored:
+                    await bridge.wait_for_published("local", timeout_s)()
+                else:
+                    await _wait_until_sent(bridge, timeout_s)
                 await batch.publish(publisher, graph, min(batch.count, start + PART_EVENTS))
 
         async def finish() -> int:
@@ -187,6 +192,7 @@ class NodeRoutes:
         self, session: Session, r: Route[Any], until: Level | None
     ) -> tuple[Publisher, Graph | RouteAttribution, bool]:
         """Share a route. Return its bridge, what the caller publishes through, and whether it is stored."""
+        session.trust.require_member()
         stored = session.store.shared(r.address)
         bridge = stored or self.ensure_shared(r)
         stored = stored or session.store.shared(r.address)
@@ -212,6 +218,7 @@ class NodeRoutes:
         from meshfold_mesh.node.appender import AppendingToken, check_append
 
         session = self._lifecycle.running()
+        session.trust.require_member()
         check_append(r, len(records), producer, sequence)
         timeout_s = to_seconds(timeout, "timeout")
         if traced := in_active_trace(session.diagnostics.recorder, {}):

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from meshfold_core.durations import instant_ns
-from meshfold_core.errors import WiringError, WouldBlock
+from meshfold_core.errors import MeshfoldError, WiringError, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.route import Route
+from meshfold_mesh.base.pending import raise_pending
 
 if TYPE_CHECKING:
     from meshfold_mesh.durable.writing.attribution import RouteAttribution
@@ -45,7 +46,9 @@ class ValueBatch:
         """Publish the part that begins at an index in a temporary graph, so that invalid values raise."""
         with Graph() as graph:
             part = slice(start, start + PART_EVENTS)
-            graph.publish_many(self._route, self._values[part], times=self._times and self._times[part])
+            times = self._times and self._times[part]
+            keys = self._keys and [key or "" for key in self._keys[part]]
+            graph.publish_many(self._route, self._values[part], times=times, keys=keys)
 
     def try_publish(self, publisher: Graph | RouteAttribution, graph: Graph, end: int) -> None:
         """Publish the values before an index, until one would have to wait."""
@@ -77,9 +80,14 @@ class ValueBatch:
 
     @contextlib.contextmanager
     def noting_progress(self) -> Generator[None]:
-        """Add a note to an error that says where to resume."""
+        """Add a note to an error that says where to resume. After the first value, none invites a retry."""
         try:
-            yield
+            try:
+                yield
+            except MeshfoldError as error:
+                if self.published:
+                    raise_pending(error)
+                raise
         except Exception as error:
             # A publisher raises the same object for all callers while its failure lasts.
             notes = [note for note in getattr(error, "__notes__", ()) if not note.startswith(_NOTE)]

@@ -66,6 +66,8 @@ class ErrorRecord(Record, frozen=True, omit_defaults=True):
         error.fields = fields
         if kind.code != self.code:
             vars(error).update(code=self.code[:NAME_CHARS_MAX], retryable=self.retryable)
+        elif fields.get("pending"):
+            vars(error)["retryable"] = False
         return error
 
 

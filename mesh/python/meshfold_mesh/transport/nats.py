@@ -230,7 +230,7 @@ class NatsTransport:
             self._scope = Scope(f"transport of {self._name}") if owner is None else owner.child("transport")
         connection = self._connection = await self._open()
         self._emit("connected", connection.client.server_version())
-        self._scope.spawn("renewing the login", self._supervise())
+        self._scope.spawn("renewing the login", self._supervise(self._scope))
         if local := tuple(filter(is_local, self._urls)):
             self._scope.every(
                 "returning to the local server", RETURN_S, partial(self._return_to, local), at_once=False
@@ -307,7 +307,7 @@ class NatsTransport:
         if connection is self._connection:
             self._wanted.set()
 
-    async def _supervise(self) -> None:
+    async def _supervise(self, scope: Scope) -> None:
         loop = asyncio.get_running_loop()
         pauses = RECONNECT.delays()
         made_at = loop.time()
@@ -320,7 +320,10 @@ class NatsTransport:
             self._wanted.clear()
             try:
                 await self.renew()
+                scope.clear("logins")
             except (MeshfoldError, OSError) as error:
+                if isinstance(error, GrantDenied) and error.fields.get("action") == "connect":
+                    scope.report("logins", str(error))
                 _log.warning("login of %s not renewed: %s", self._name, error)
                 self._counts["renewal_failed"] += 1
                 self._wanted.set()

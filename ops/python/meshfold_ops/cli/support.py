@@ -89,10 +89,12 @@ def _plain(value: object) -> object:
 
 
 def exit_code_of(error: MeshfoldError) -> ExitCode:
-    """Return the exit code for an error: 3 for a missing grant, 1 if it is retryable, and 2 otherwise."""
+    """Return the exit code for an error: 3 for a missing grant, 1 if it may pass, and 2 otherwise."""
     if isinstance(error, (GrantDenied, GrantExpired, GrantRevoked)):
         return ExitCode.REFUSED
-    return ExitCode.DOES_NOT_HOLD if error.retryable else ExitCode.UNUSABLE_INPUT
+    return (
+        ExitCode.DOES_NOT_HOLD if error.retryable or error.fields.get("pending") else ExitCode.UNUSABLE_INPUT
+    )
 
 
 class _JsonLines(logging.Formatter):

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from meshfold_core.concurrency.scope import Scope
+from meshfold_core.durations import Duration
 from meshfold_core.errors import Fenced, MeshfoldError, TransportTimeout, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.policy import FlowPolicy
@@ -413,6 +414,16 @@ class DurablePublisher(Publisher):
         self._acknowledged.add(level, min(seq, self._queue.sealed_seq), partitions)
         self.outbox.notify()
 
+    def require_member(self) -> None:
+        """Raise `GrantRevoked` if this node was retired, because its outbox will never be sent."""
+        if error := self._log.policy_sync.retirement:
+            raise error
+
+    def reached(self, level: Level, timeout: Duration | None = 30.0) -> Reply[None]:
+        """See `Publisher.reached`."""
+        self.require_member()
+        return super().reached(level, timeout)
+
     def wait_for_published(self, level: Level, timeout_s: float | None) -> Callable[[], Reply[None]]:
         """See `Publisher.wait_for_published`."""
         require_reachable(self.route, level)
@@ -484,7 +495,6 @@ class DurablePublisher(Publisher):
         return TransportTimeout(
             f"the events of {self.route.text} have not reached the level `{level}` after {timeout_s} s:"
             f" {self._blocking_error(level)}",
-            fix="they are still pending, so do not publish them again",
             subject=self.route.text,
             timeout_s=timeout_s,
         )
@@ -508,7 +518,9 @@ class DurablePublisher(Publisher):
         if self._broken and sending:
             what = f"the bridge of {self.route.text} has failed: {self._failure!r}"
             return WiringError(what, fix="close it, and share the route again", item=self.route.text)
-        return self._committer.error or (self.writer.refusal if sending else None)
+        return self._committer.error or (
+            (self._log.policy_sync.retirement or self.writer.refusal) if sending else None
+        )
 
     @property
     def counters(self) -> dict[str, Any]:
