@@ -173,7 +173,7 @@ async def test_a_node_that_may_not_read_the_earlier_numbers_says_so(simulated_me
     await simulated_mesh.advance("1m")
     await append(await simulated_mesh.start("b"), 2, secret=secret)
     await simulated_mesh.advance("10s")
-    assert "cannot detect reused sequence numbers" in (await simulated_mesh.command("status")).out
+    assert "cannot tell a retry from reused" in (await simulated_mesh.command("status")).out
 
 
 async def test_a_route_becomes_shreddable_on_a_running_node(
@@ -340,3 +340,33 @@ async def test_the_voters_reject_a_schema_that_expands_too_far(simulated_mesh: S
     a = await simulated_mesh.start("a")
     with pytest.raises(SchemaMismatch, match="too large"):
         await a.bridge.append(mf.route("shop/sales/trees", schema, retention="1d"), [])
+
+
+async def test_a_producer_cannot_restart_after_all_its_events_have_expired(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    route = mf.route(ORDERS.text, int, retention="1h")
+    a, b = await mesh.start("a", "b")
+    secret = (await mesh.command("token create sales --role till")).out.split()[0]
+
+    async def send(node: Node, sequence: int, value: int) -> None:
+        principal = await node.tokens.authenticate(secret)
+        await node.bridge.append(
+            route, [(value, {})], producer="till", sequence=sequence, principal=principal
+        )
+
+    for number in range(1, 13):
+        await send(a, number, number)
+    await mesh.advance("31s")
+    await mesh.skip("3h")
+    await mesh.advance("1m")
+    assert not (await b.history(route)).values
+    for node, sequence in ((a, 2), (b, 1), (b, 12)):
+        with pytest.raises(Fenced, match="expired"):
+            await send(node, sequence, -1)
+    mesh.kill(a)
+    with pytest.raises(Fenced):
+        await send(await mesh.restart("a"), 1, -1)
+    await send(b, 13, 13)
+    assert (await b.history(route)).values == [13]

@@ -4,7 +4,8 @@ The name of a producer determines the `ProducerId` of its events, and the caller
 numbers. A retry therefore has the same event ids, also after a restart, and readers drop it like any other
 duplicate. No writer needs state for this. The producers of a token belong to a producer group, so their
 retries can go to another node. Readers would also drop other events with the same numbers, so a batch is
-compared with those that the node remembers, and otherwise with the store.
+compared with those that the node remembers, and otherwise with the store. The voters keep each producer's
+highest number, because readers remember it for longer than the store.
 """
 
 import asyncio
@@ -39,8 +40,10 @@ from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.durable.writing.sealing_queue import with_meta
 from meshfold_mesh.durable.writing.writer import RouteWriter
 from meshfold_mesh.durable.writing.writer_clock import is_bounded
+from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.node.append_reporter import AppendReporter
-from meshfold_mesh.rpc.voter_client import TRANSIENT
+from meshfold_mesh.node.saved_numbers import SavedNumbers
+from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_mesh.telemetry.recorder import Recorder
 from meshfold_native import Batch, format_level_of, restore, set_batch_origins, set_format_level
 
@@ -90,6 +93,8 @@ class _Producer:
     #: by the first and last sequence number of a batch
     digests: dict[tuple[int, int], bytes] = field(default_factory=dict[tuple[int, int], bytes])
     appended_s: float = 0.0
+    #: its highest number, as the voters have last stated it
+    saved: int = 0
     #: keeps its batches in order while one of them waits for the store
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -115,6 +120,7 @@ class _Output:
     scope: Scope
     writer: RouteWriter
     used: UsedNumbers
+    saved: SavedNumbers
     reporter: AppendReporter
     #: the producer group in which this node writes for tokens, as of an `AppendingToken.version`
     group: bytes = b""
@@ -134,8 +140,12 @@ class _Output:
 class Appender:
     """The outboxes of the routes to which a node appends."""
 
-    def __init__(self, graph: Graph, durable: DurableRoutes, recorder: Recorder, scope: Scope) -> None:
-        self._graph = graph
+    def __init__(
+        self, me: ThisNode, durable: DurableRoutes, voters: VoterClient, recorder: Recorder, scope: Scope
+    ) -> None:
+        self._me = me
+        self._graph = me.graph
+        self._voters = voters
         self._durable = durable
         self._recorder = recorder
         self._scope = scope
@@ -170,6 +180,10 @@ class Appender:
                 elif records:
                     events = self._add_unnamed(writer, route, records, token)
                 await self._wait_until_stored(writer)
+                if events and producer is not None and (output := self._outputs.get(route.address)):
+                    output.saved.record(
+                        _id_of(producer, group).producer(self._graph.producer), events[-1].seq
+                    )
         except TimeoutError:
             output = self._outputs.get(route.address)
             what = "the broker has not stored the events"
@@ -247,11 +261,12 @@ class Appender:
                 await scope.close()
                 raise
             used = UsedNumbers(route, self._durable.scanner, scope)
+            saved = SavedNumbers(self._me, self._voters, route.addr, scope)
             writer = outputs.writers[route.address]
             reporter = AppendReporter(writer)
             scope.spawn("reporting progress", reporter.run())
             scope.defer(reporter.close)
-            output = self._outputs[route.address] = _Output(scope, writer, used, reporter)
+            output = self._outputs[route.address] = _Output(scope, writer, used, saved, reporter)
             return output
 
     def _add_unnamed[T](
@@ -282,8 +297,8 @@ class Appender:
             events, batch = self._encode(route, records, producer_id, sequence)
             envelopes = [envelope for _, envelope in records]
             for event, envelope in zip(events, envelopes, strict=True) if stored else ():
-                if event.seq in stored and not _is_retry(event, envelope, stored[event.seq]):
-                    raise _reused(route, event.seq)
+                if event.seq in stored and not _is_retry(event, envelope, earlier := stored[event.seq]):
+                    raise _reused(route, event.seq, is_compared=earlier is not None)
             known.add(route, batch, envelopes, self._scope.loop.time())
             self._stage(writer, route, records, producer_id, batch)
         return writer, events
@@ -295,30 +310,35 @@ class Appender:
         if (numbers[0], numbers[-1]) in known.digests:
             return {}
         output = await self._output(route)
+        producer = producer_id.producer(self._graph.producer)
         if not known.digests:
             # The outbox may have batches from before a restart.
             await self._wait_until_stored(output.writer)
             await output.used.update(0)
+            known.saved = await output.saved.highest(producer)
         elif producer_id.group and self._scope.loop.time() - known.appended_s >= PAUSE_S:
             # A running client must outlast an outage of the voters.
             continues = numbers[0] == max(known.digests)[1] + 1
             await output.used.update(PAUSE_S, is_required=not continues)
+            if not continues:
+                known.saved = await output.saved.highest(producer)
         if producer_id.group:
             self._report_unreadable(route, output.used)
-        run = run_key(producer_id.producer(self._graph.producer), producer_id.incarnation)
-        highest = max([output.used.highest.get(run, 0), *(last for _, last in known.digests)])
+        run = run_key(producer, producer_id.incarnation)
+        proven = max([known.saved, *(last for _, last in known.digests)])
+        highest = max(proven, output.used.highest.get(run, 0))
         if highest < numbers[0]:
             return {}
         await self._wait_until_stored(output.writer)
-        return await output.used.events(run, numbers, highest)
+        return await output.used.events(run, numbers, highest, proven)
 
     def _report_unreadable(self, route: Route[Any], used: UsedNumbers) -> None:
         subject = f"sequence numbers of {route.text}"
         if used.unreadable_ns:
             self._graph.problems.report(
                 subject,
-                f"it may not read the earlier events of {route.text}, so it cannot detect reused sequence"
-                " numbers, whose events readers would drop",
+                f"it may not read the earlier events of {route.text}, so it cannot tell a retry from reused"
+                " sequence numbers",
                 fix="give its role `reads` and `reads_since` for the route, and restart it",
                 severity="warning",
             )
@@ -399,9 +419,10 @@ def _id_of(producer: str, group: bytes) -> ProducerId:
     return ProducerId(digest[:8], digest[8:16], group)
 
 
-def _reused(route: Route[Any], sequence: int) -> Fenced:
+def _reused(route: Route[Any], sequence: int, *, is_compared: bool = True) -> Fenced:
+    events = "other events" if is_compared else "expired or unreadable events"
     return Fenced(
-        f"this producer has already used the sequence number {sequence} for other events of {route.text}",
+        f"this producer has already used the sequence number {sequence} for {events} of {route.text}",
         fix="advance it by the size of each batch, and use a new producer id when you restart at 1",
         name=route.text,
         token=sequence,

@@ -185,10 +185,11 @@ class NodeBridge:
         :raises EncodeError, TooLarge: if a value does not match the schema, or the batch is too large.
             Nothing is stored
         :raises Fenced: if the producer has used these sequence numbers for other events, or for events that
-            have expired. Nothing is stored
+            have expired or that this node may not read. Nothing is stored
         :raises QueueFull: if the outbox is full. Nothing is stored
         :raises TransportTimeout, StoreUnavailable: if the broker does not respond, or is full. The batch may
-            still be stored. The first batch of a `producer` in this process also needs a voter
+            still be stored, so only with a `producer` are these `retryable`.
+            The first batch of a `producer` in this process also needs a voter
         :raises WiringError: if the route has no `retention`, or an argument is invalid
         :raises MeshfoldError: the same errors as `share` and, for a retry, as `Node.history`
         """

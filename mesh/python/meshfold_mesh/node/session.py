@@ -520,9 +520,8 @@ class Session:
         """The writer of `node.bridge.append`. Use it in the node's event loop."""
         from meshfold_mesh.node.appender import Appender
 
-        return Appender(
-            self.me.graph, self.store.routes, self.diagnostics.recorder, self._stages.work.child("append")
-        )
+        scope = self._stages.work.child("append")
+        return Appender(self.me, self.store.routes, self.voter_client, self.diagnostics.recorder, scope)
 
     @cached_property
     def authenticator(self) -> Authenticator:

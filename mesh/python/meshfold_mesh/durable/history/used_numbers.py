@@ -109,20 +109,24 @@ class UsedNumbers:
         if len(self.highest) > ONE_ROUTE_SOURCES_MAX:
             del self.highest[next(iter(self.highest))]
 
-    async def events(self, run: RunKey, numbers: range, highest: int) -> dict[int, Event[Any] | None]:
+    async def events(
+        self, run: RunKey, numbers: range, highest: int, proven: int
+    ) -> dict[int, Event[Any] | None]:
         """Return the stored events with some numbers. It raises the errors of `Node.history`.
 
-        A number has None if its event has expired or cannot be read, and the event `highest` proves that the
-        run has passed it.
+        A number has None if its event has expired or cannot be read, and the run has passed it.
+
+        :param highest: a number that the run may have reached. It counts if its event is stored
+        :param proven: one that it has certainly reached
         """
         tag = self._route.addr.tag
         ids = {event_id(*tags_of(run), tag, seq): seq for seq in (*numbers, highest) if seq <= highest}
         stored_events: list[StoredEvent] = []
         missing = await EventLookup(self._scanner(), ids).run(stored_events.append)
         events = {stored.event.seq: stored.event if stored.has_value else None for stored in stored_events}
-        if highest in events:
-            events |= {ids[name]: None for name, reason in missing.items() if reason != "not_stored"}
-        elif self.highest.get(run) == highest and not events:
+        if self.highest.get(run) == highest and not events:
             # A false claim must not cause a lookup for each batch.
             del self.highest[run]
-        return events
+        passed = highest if highest in events else proven
+        gone = (ids[name] for name, reason in missing.items() if reason != "not_stored")
+        return events | dict.fromkeys(seq for seq in gone if seq <= passed)

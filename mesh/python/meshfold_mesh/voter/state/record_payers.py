@@ -40,6 +40,7 @@ RECORD_KINDS: Final = {
     "durable/route/": RecordKind(Payer.ACCOUNT, "`routes` and `record_bytes`, or `live_record_bytes`"),
     "durable/writer/": RecordKind(Payer.ACCOUNT, "`record_bytes`"),
     "durable/groups/": RecordKind(Payer.ACCOUNT, "`record_bytes`"),
+    "durable/numbers/": RecordKind(Payer.ACCOUNT, "`record_bytes`"),
     "durable/consumer/": RecordKind(Payer.ACCOUNT, "`consumers` and `record_bytes`"),
     "durable/keys/": RecordKind(Payer.ACCOUNT, "`record_bytes`"),
     "durable/superseded/": RecordKind(Payer.ACCOUNT, "the records of its rewinds"),

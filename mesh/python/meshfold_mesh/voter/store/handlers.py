@@ -112,6 +112,7 @@ from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
 from meshfold_mesh.voter.store.listing import StoredRoutes
 from meshfold_mesh.voter.store.losses import StoreLosses
+from meshfold_mesh.voter.store.producer_numbers import ProducerNumbers
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.retention_check import check_retention
 from meshfold_mesh.voter.store.retirement_gaps import RetirementGapFinder
@@ -229,6 +230,7 @@ class StoreHandlers:
         handlers.serve(DURABLE_ROWS, self.losses.rows)
         handlers.serve(DURABLE_TOMBSTONE, self.tombstone)
         handlers.serve(DURABLE_STORE, self.store)
+        ProducerNumbers(handlers, self._catalog, self._quotas)
         self._groups = GroupMembers(
             fingerprint=me.mesh_fingerprint,
             clock=me.clock,

@@ -33,6 +33,7 @@ from meshfold_mesh.voter.store.keys_record import KEYS_RECORD
 from meshfold_mesh.voter.store.store_catalog import (
     GROUPS_RECORD,
     LIVE,
+    NUMBERS_RECORD,
     PREFIX,
     ROUTE_RECORD,
     TASK_RECORD,
@@ -80,8 +81,8 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
     if kind == "writer":
         writer = Identity.parse(WRITER_RECORD.decode(value).identity)
         return [_Charge(account_for(name.rpartition("/")[0], writer.name), "bytes", len(key) + len(value))]
-    if kind == "groups":
-        node = GROUPS_RECORD.decode(value).node
+    if kind in ("groups", "numbers"):
+        node = (GROUPS_RECORD if kind == "groups" else NUMBERS_RECORD).decode(value).node
         return [_Charge(account_for(name.rpartition("/")[0], node), "bytes", len(key) + len(value))]
     if kind == "superseded":
         address, _, account = name.rpartition("/")

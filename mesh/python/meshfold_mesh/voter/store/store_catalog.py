@@ -9,6 +9,7 @@
 | `writer/ADDRESS/TAG` | a node that declared it |
 | `cut_offs/ADDRESS/TAG` | the entries of such a node that were rejected |
 | `groups/ADDRESS/TAG` | the producer groups that such a node has joined |
+| `numbers/ADDRESS/TAG` | the highest sequence numbers of the named producers of such a node |
 | `superseded/ADDRESS/ACCOUNT`, `recomputing/ADDRESS` | see `SupersessionRecords` |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
 | `voter/TAG` | a voter that has stored entries of its own |
@@ -34,6 +35,7 @@ from meshfold_mesh.protocol.consumers import OUTPUTS_MAX, ConsumerKind, TaskProg
 from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.link_table import for_site
 from meshfold_mesh.protocol.producer_groups import consumer_group_name
+from meshfold_mesh.protocol.producer_numbers import NUMBERS_LEVEL
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareRoute, Retention, StreamOffset, Writer
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM, alias_of
@@ -53,6 +55,7 @@ from meshfold_security.grant_store import Policy
 __all__ = (
     "GROUPS_RECORD",
     "LIVE",
+    "NUMBERS_RECORD",
     "PREFIX",
     "ROUTE_RECORD",
     "TASK_RECORD",
@@ -60,6 +63,7 @@ __all__ = (
     "WRITER_RECORD",
     "GroupMembership",
     "GroupsRecord",
+    "NumbersRecord",
     "RouteRecord",
     "StoreCatalog",
     "StreamHead",
@@ -229,6 +233,17 @@ class GroupsRecord(msgspec.Struct, frozen=True):
 
 
 GROUPS_RECORD: Final = Codec("control.producer_groups", GroupsRecord)
+
+
+class NumbersRecord(msgspec.Struct, frozen=True):
+    """The named producers of one writer on one route. See `ProducerNumbers`."""
+
+    node: str
+    #: each producer with its highest sequence number, the most recent one last
+    numbers: list[tuple[bytes, int]]
+
+
+NUMBERS_RECORD: Final = Codec("control.producer_numbers", NumbersRecord, since=NUMBERS_LEVEL)
 
 
 class TaskRecord(msgspec.Struct, frozen=True):
@@ -533,6 +548,18 @@ class StoreCatalog:
         """The producer groups of a writer, if it has joined any."""
         return self._get(f"groups/{address}/{tag.hex()}", GROUPS_RECORD)
 
+    def numbers(self, address: str, tag: bytes) -> dict[bytes, int]:
+        """The highest sequence number of each named producer of a writer."""
+        record = self._get(f"numbers/{address}/{tag.hex()}", NUMBERS_RECORD)
+        return {} if record is None else dict(record.numbers)
+
+    def writers_with_number(self, address: str, producer: bytes) -> list[bytes]:
+        """The writers whose `numbers` may have a producer. This decodes no record."""
+        records = self._log.state.snapshot(f"{PREFIX}numbers/{address}/")
+        return [
+            bytes.fromhex(key.rpartition("/")[2]) for key, saved in records.items() if producer in saved.value
+        ]
+
     def cut_offs(self, address: str, tag: bytes) -> list[CutOff]:
         """The recorded cut-offs of a writer."""
         return self._get(f"cut_offs/{address}/{tag.hex()}", _CUT_OFFS) or []
@@ -655,6 +682,10 @@ class StoreCatalog:
         for key in sorted(saved, key=lambda key: saved[key].purged_ms)[:-TOMBSTONES_MAX]:
             await self._log.delete(f"{PREFIX}purged/{key}")
 
+    async def put_numbers(self, address: str, tag: bytes, record: NumbersRecord) -> None:
+        """Save the sequence numbers of a writer."""
+        await self._put(f"numbers/{address}/{tag.hex()}", NUMBERS_RECORD.encode(record))
+
     async def put_groups(self, address: str, tag: bytes, record: GroupsRecord) -> None:
         """Save the producer groups of a writer."""
         await self._put(f"groups/{address}/{tag.hex()}", GROUPS_RECORD.encode(record))
@@ -683,7 +714,7 @@ class StoreCatalog:
             if task
             else []
         )
-        kinds = "writer", "groups", "cut_offs", "superseded"
+        kinds = "writer", "groups", "numbers", "cut_offs", "superseded"
         of_writers = [key for kind in kinds for key in self._log.state.snapshot(f"{PREFIX}{kind}/{address}/")]
         for key in (
             *(key.removeprefix(PREFIX) for key in of_writers),
