@@ -473,7 +473,7 @@ async def test_a_retired_node_with_a_temporary_folder_leaves_a_gap_unless_it_has
     with contextlib.nullcontext() if has_sent_all else mesh.disconnect("pod"):
         await pod.publish(COPIES, 2, until="local")
         await mesh.stop(pod)
-    await mesh.command("node retire pod")
+    await mesh.command("node retire pod --nothing-unsent --if-stopped")
     assert await wait_for_sums(mesh, office, 1, None) == [3 if has_sent_all else "tainted"]
 
 

@@ -1,4 +1,4 @@
-"""A retirement leaves no gap after a recent clean stop, or after an operator's confirmation."""
+"""A retirement leaves no gap only after an operator's confirmation."""
 
 import asyncio
 import time
@@ -108,10 +108,22 @@ async def test_a_node_that_may_have_recorded_since_its_stop_leaves_a_gap(
     with mesh.disconnect("truck-1"):
         truck = await mesh.start("truck-1")
         await truck.publish(LITRES, 2)
-        await mesh.skip("61m")
         await mesh.stop(truck)
     await mesh.advance(10)
     assert "it leaves a gap on truck-1/tank/litres" in await retire(mesh)
+    assert await final_sums(mesh, office) == ["tainted"]
+
+
+async def test_a_replacement_after_an_offline_run_leaves_a_gap(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await prepare(mesh, None)
+    office, truck = await mesh.start(summing(FLEET, "4h"), "truck-1")
+    await truck.publish(LITRES, 1)
+    await mesh.stop(truck)
+    with mesh.disconnect("truck-1"):
+        await (await mesh.start("truck-1")).publish(LITRES, 2)
+        await mesh.stop("truck-1")
+    await (await mesh.replace("truck-1")).publish(LITRES, 4, until="broker")
     assert await final_sums(mesh, office) == ["tainted"]
 
 
@@ -123,7 +135,7 @@ async def test_a_stop_counts_only_as_the_last_entry(simulated_mesh: SimulatedMes
     truck = await mesh.restart("truck-1")
     await truck.publish(LITRES, 2, until="broker")
     mesh.kill(truck)
-    assert "it leaves a gap" in await retire(mesh)
+    assert "it leaves a gap" in await retire(mesh, "truck-1 --nothing-unsent --if-stopped")
     assert await final_sums(mesh, office) == ["tainted"]
 
 
@@ -143,7 +155,7 @@ async def test_no_gap_arises_behind_a_pipeline_or_a_link(simulated_mesh: Simulat
     await mesh.advance(5)
     if end == "stop":
         await mesh.stop(truck)
-        assert "it leaves no gap, because it had nothing left to send" in await retire(mesh)
+        assert "it leaves no gap" in await retire(mesh, "truck-1 --nothing-unsent --if-stopped")
     else:
         refused = await mesh.command("node retire truck-1 --nothing-unsent", check=False)
         assert "truck-1 counts as online" in refused.err
@@ -185,7 +197,7 @@ async def test_a_later_confirmation_lets_a_rewind_remove_the_marks(
 @pytest.mark.parametrize(
     ("actor", "option", "expected"),
     [
-        ('{ use = "deadband", config.by = 1 }', "", 15),
+        ('{ use = "deadband", config.by = 1 }', "--nothing-unsent --if-stopped", 15),
         ('{ use = "window", config = { width = "1m", aggregate = "count" } }', "--nothing-unsent", "tainted"),
     ],
     ids=["nothing is held", "open window"],

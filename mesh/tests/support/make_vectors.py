@@ -99,7 +99,7 @@ def entry_cases() -> list[Case]:
         ("no events", pack([seal(count=0)]), "limit"),
         ("numbers up to 2^63", pack([seal(first_seq=2**63 - 1)]), "limit"),
         ("a report with events", pack([seal(schema_id=b"progress")]), "limit"),
-        ("a report with the number 9", pack([seal(schema_id=b"progress", count=0, first_seq=9)]), "limit"),
+        ("a report with the number 11", pack([seal(schema_id=b"progress", count=0, first_seq=11)]), "limit"),
         ("a producer id of 8 bytes", pack([seal(meta=changed(bytes(17), 8, 8))]), "format"),
         ("a position that is cut off", pack([seal(meta=full.wrap(b"")[:-1])]), "short"),
     )

@@ -118,7 +118,7 @@ def entry(case: Fields) -> Fields:
         first = head["seq"]
         count = head["n_events"]
         if raw[72:80] == b"progress":
-            need(count == 0 and 1 <= first <= 8, "limit")
+            need(count == 0 and 1 <= first <= 10, "limit")
         else:
             need(first > 0 and count > 0 and first + count < 2**63, "limit")
         plain = sections(case, raw, head, digest, "d")

@@ -25,7 +25,7 @@ from meshfold_security.identity import Identity
 from meshfold_security.opened import Opened
 from meshfold_security.prediction import PREDICTED_BYTES_MAX
 from meshfold_security.seal import TAG_BYTES
-from meshfold_security.stored import PROGRESS_SCHEMA
+from meshfold_security.stored import PROGRESS_KINDS, PROGRESS_SCHEMA
 
 __all__ = ("COMMON", "LINKED_BYTES_MAX", "LINK_BYTES", "WriterKeys", "link_to", "open_linked")
 
@@ -78,7 +78,7 @@ class WriterKeys:
         n_events, _, _, _, first_seq, _, _, counter, _, meta_bytes, payload_bytes, schema_id = fields
         middle = HEADER_BYTES + meta_bytes
         if schema_id == PROGRESS_SCHEMA:
-            is_valid = not n_events and 0 < first_seq < 9
+            is_valid = not n_events and 0 < first_seq <= PROGRESS_KINDS
         else:
             is_valid = 0 < first_seq < first_seq + n_events < 2**63 and payload_bytes > TAG_BYTES
         is_whole = len(frame) == middle + payload_bytes + SIGNATURE_BYTES <= PREDICTED_BYTES_MAX

@@ -38,7 +38,7 @@ from meshfold_security.prediction import FIXED, PREDICTED_BYTES_MAX, Prediction
 from meshfold_security.replay import ReplayGuard
 from meshfold_security.seal import SIG_DOMAIN, box_info, section_aad, signed_bytes, subkey
 from meshfold_security.stamps import stamp_ms
-from meshfold_security.stored import PROGRESS_SCHEMA, stored_address
+from meshfold_security.stored import PROGRESS_KINDS, PROGRESS_SCHEMA, stored_address
 
 __all__ = ("RESTARTED", "OpenedControl", "Opener")
 
@@ -285,7 +285,7 @@ class Opener(ForkGuarded):
         if (header.address_tag, header.sender_tag) != (bound.tag, sender.tag):
             raise FrameRejected("route", "not a stored frame of this route and sender")
         if header.schema_id == PROGRESS_SCHEMA:
-            if header.n_events or header.first_seq not in range(1, 9):
+            if header.n_events or not 0 < header.first_seq <= PROGRESS_KINDS:
                 raise FrameRejected("limit", "a progress report with sequence numbers")
         elif not 0 < header.first_seq < header.first_seq + header.n_events < 2**63:
             raise FrameRejected("limit", "the frame has no events, or impossible sequence numbers")

@@ -261,9 +261,11 @@ class SimulatedMesh:
         The signal sets the app's `stop` event. Like systemd, this kills the process if it is still running
         60 simulated seconds after its `shutdown_timeout`.
         """
-        process = self._program(who).process
+        program = self._program(who)
+        process = program.process
         if process is not None and process.is_alive:
             self.timeline.add(process.machine.name, "gets SIGTERM")
+            program.has_stopped_online = isinstance(program, NodeProgram) and program.is_connected
             process.terminate()
             stop_s = STOP_S + load_settings().shutdown_timeout_s
             if not await self._wait_for(lambda: not process.is_alive, stop_s):
@@ -304,14 +306,16 @@ class SimulatedMesh:
     async def replace(self, who: Who, app: App | Path | None = None) -> Node:
         """Kill and retire a node, and start a new member with the same name and an empty state directory.
 
-        For a planned replacement, which leaves no gap, call `stop` first. Raises the same errors as `start`.
+        For a planned replacement, which leaves no gap, call `stop` first while the node is connected. It is
+        then retired with `--nothing-unsent --if-stopped`. Raises the same errors as `start`.
 
         :param app: a different app to run from now on. A new `GatewayApp` has sources without old readings
         """
         program = self._node_program(who)
         self.kill(who)
         # It may be retired already. After any other error, the invitation fails.
-        await self._command(["node", "retire", program.name], check=False)
+        confirmation = ["--nothing-unsent", "--if-stopped"] if program.has_stopped_online else []
+        await self._command(["node", "retire", program.name, *confirmation], check=False)
         program.token = (await self._command(["node", "invite", program.name, "--json"], check=True)).json[
             "token"
         ]

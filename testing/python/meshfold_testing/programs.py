@@ -39,6 +39,8 @@ class Program(ABC):
         self.error: BaseException | None = None
         #: whether the test waits for the start, and so gets its error
         self.is_awaited = False
+        #: whether the newest process was connected when it was asked to stop
+        self.has_stopped_online = False
         self._timeline = timeline
 
     @property
@@ -51,6 +53,7 @@ class Program(ABC):
         self.process = Process(self.machine)
         self.has_started = False
         self.error = None
+        self.has_stopped_online = False
         self._timeline.add(self.machine.name, "starts")
         start_program(self.process, self._run)
 
@@ -121,6 +124,13 @@ class NodeProgram(Program):
     def node(self) -> Node | None:
         """The node, if it runs and has started."""
         return self.nodes[-1] if self.is_running and self.has_started else None
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether its node has a connection to the broker."""
+        node = self.node
+        session = node and node._lifecycle.connected()  # pyright: ignore[reportPrivateUsage] - not public API
+        return session is not None and session.connection.transport.connected
 
     def set_app(self, app: App | Path | None) -> None:
         """Choose the app of the next start. None keeps it. A gateway keeps its options for another file."""

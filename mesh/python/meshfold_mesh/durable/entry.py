@@ -22,6 +22,7 @@ from meshfold_security import Header
 from meshfold_security.capacity import MESH_MEMBERS_MAX, MESH_ROUTES_MAX
 from meshfold_security.frame import HEADER_BYTES, SCHEMA_ID, Flags
 from meshfold_security.seal import TAG_BYTES
+from meshfold_security.stamps import stamp_ns
 from meshfold_security.stored import PROGRESS_SCHEMA
 
 __all__ = (
@@ -34,8 +35,6 @@ __all__ = (
     "RETIREMENT_SEQ",
     "SNAPSHOT_SCHEMA",
     "STATEMENT_SEQ",
-    "STOP_SEQ",
-    "TASK_STOP_SEQ",
     "VOTER_SCHEMA_TAG",
     "WITH_GAPS_SEQ",
     "EntryHeader",
@@ -59,9 +58,12 @@ __all__ = (
     "is_snapshot",
     "is_statement",
     "is_stop",
+    "is_task_stop",
     "pack",
     "progress_batch",
     "schema_tag_of",
+    "stop_seq",
+    "stop_until_ns",
     "ticket_for",
     "unpack",
 )
@@ -103,8 +105,10 @@ WITH_GAPS_SEQ: Final = 5
 #: That of a voter's route statement.
 STATEMENT_SEQ: Final = 6
 #: Those of the last report of a node, and of one of its tasks, that stops with nothing left to send.
-STOP_SEQ: Final = 7
-TASK_STOP_SEQ: Final = 8
+_STOP_SEQS: Final = 9, 10
+#: Before level 5, such a report also meant that the node would not run again for this long.
+_STOP_SEQS_V4: Final = 7, 8
+_STOPPED_NS_V4: Final = 3600 * 10**9
 #: The bits that hold the length of the producer id, and those that announce the parts of a position.
 _ID_BITS: Final = 24
 _WITH_EVENT: Final = 32
@@ -187,7 +191,29 @@ def is_retirement(header: Header) -> bool:
 
 def is_stop(header: Header) -> bool:
     """Return whether a frame says that its producer stops with nothing left to send."""
-    return header.schema_id == PROGRESS_SCHEMA and header.first_seq in (STOP_SEQ, TASK_STOP_SEQ)
+    return header.schema_id == PROGRESS_SCHEMA and header.first_seq in _STOP_SEQS + _STOP_SEQS_V4
+
+
+def is_task_stop(header: Header) -> bool:
+    """Return whether a frame `is_stop` of a task, and not of its node."""
+    return is_stop(header) and header.first_seq in (_STOP_SEQS[1], _STOP_SEQS_V4[1])
+
+
+def stop_seq(format_level: int, *, of_task: bool) -> int:
+    """Return the `first_seq` of such a frame."""
+    return (_STOP_SEQS if format_level >= 5 else _STOP_SEQS_V4)[of_task]
+
+
+def stop_until_ns(header: Header, stored_ns: int) -> int:
+    """Return up to when a retirement without a confirmation leaves no gap after this last frame.
+
+    It is 0 unless the frame `is_stop`. A stopped node may record again at any time, so it is otherwise 1,
+    which precedes every retirement.
+    """
+    if is_stop(header) and header.first_seq in _STOP_SEQS_V4:
+        # The frame may have been stored, or stored again, long after it was signed.
+        return min(stamp_ns(header.hlc), stored_ns) + _STOPPED_NS_V4
+    return int(is_stop(header))
 
 
 def is_statement(header: Header) -> bool:

@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Final, Literal
 
 from meshfold_core.model.registry import Action
+from meshfold_core.record_codec import FIRST_LEVEL, EarlierShape
 from meshfold_mesh.protocol.access import Access, Administers, Either, Holds, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.creations import CreationSummary
@@ -110,14 +111,19 @@ class MemberSelector(ChangeRequest, frozen=True):
     node: str
 
 
-class RetireMember(MemberSelector, frozen=True):
-    """Retires a member, unless it is retired."""
-
+class _RetireMemberV4(MemberSelector, frozen=True):
     #: `stolen` also ends its tokens and grants. `replaced` is for a voter that has failed: its creations are
     #: kept without a warning
     reason: Literal["unneeded", "stolen", "replaced"] = "unneeded"
     #: the operator confirms that it has no events that the broker lacks
     nothing_unsent: bool = False
+
+
+class RetireMember(_RetireMemberV4, frozen=True):
+    """Retires a member, unless it is retired."""
+
+    #: the same, but only if its last entries are those of a clean stop
+    nothing_unsent_if_stopped: bool = False
 
 
 class RetirementGaps(Record, frozen=True):
@@ -235,6 +241,8 @@ MEMBER_RETIRE: Final = Call(
     repeatable=True,
     changes_mesh=True,
     access=Access(Administers("retire a member")),
+    request_since=5,
+    earlier_requests=[EarlierShape(FIRST_LEVEL, _RetireMemberV4)],
 )
 MEMBER_REMOVE: Final = Call(
     "member_rm",

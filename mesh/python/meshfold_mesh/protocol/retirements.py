@@ -7,7 +7,6 @@ import msgspec
 from meshfold_core.record_codec import Codec, EarlierShape
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_mesh.protocol.producer_groups import GROUPS_MAX
-from meshfold_security.stamps import Stamp, stamp_ns
 
 __all__ = (
     "CONFIRMED_MAX",
@@ -16,15 +15,12 @@ __all__ = (
     "VOTERS_GROUP",
     "WHOLE_SITE",
     "Retirements",
-    "complete_until_ns",
 )
 
 #: The writers in one entry.
 RETIRED_MAX: Final = 1024
 #: The writers with a confirmation that a reader learns when it begins.
 CONFIRMED_MAX: Final = 4096
-#: For this long after it has stopped with nothing left to send, a node is taken not to have run again.
-STOPPED_NS: Final = 3600 * 10**9
 #: In a mirror, it takes the place of a tag and means all writers.
 WHOLE_SITE: Final = b""
 #: In the groups of a voucher, it says that the signer is or was a voter. No node can join it.
@@ -48,11 +44,3 @@ class Retirements(_RetirementsV3):
 
 
 RETIREMENTS: Final = Codec("log.retirements", Retirements, since=4, earlier=[EarlierShape(3, _RetirementsV3)])
-
-
-def complete_until_ns(hlc: Stamp, stored_ns: int) -> int:
-    """Return until when a retirement leaves no gap, if the last frame of a producer says that it stops.
-
-    The frame may have been stored, or stored again, long after it was signed.
-    """
-    return min(stamp_ns(hlc), stored_ns) + STOPPED_NS

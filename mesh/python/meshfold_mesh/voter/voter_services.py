@@ -131,7 +131,7 @@ class VoterServices:
             self.rollout,
             grants.revoking,
             creations=self.creations,
-            find_gaps=self.store.retirement_gaps.find,
+            gaps=self.store.retirement_gaps,
         )
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
         self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)

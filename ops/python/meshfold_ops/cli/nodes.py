@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 from msgspec import structs
 
+from meshfold_core.errors import ConfigError
 from meshfold_mesh.protocol.creations import (
     CREATIONS_ACCEPT,
     AcceptCreations,
@@ -104,7 +105,7 @@ def _gap_lines(retired: RetiredMember) -> Iterator[str]:
         return
     last = utc(gaps.last_entry_ms)
     if gaps.unsent:
-        yield f"it leaves a gap on {_some(gaps.unsent)}, because it has not stopped cleanly in the last hour"
+        yield f"it leaves a gap on {_some(gaps.unsent)}, because it may have recorded more than it has sent"
         yield (
             f"if it has sent all that it has recorded (its last entry is from {last}):"
             f" meshfold node retire {retired.id} --nothing-unsent"
@@ -136,6 +137,12 @@ def retire(
             help="confirm permanently that it has sent all that it has recorded",
         ),
     ] = False,
+    if_stopped: Annotated[
+        bool,
+        typer.Option(
+            "--if-stopped", help="with --nothing-unsent: only if its last entries show a clean stop"
+        ),
+    ] = False,
     stolen: Annotated[
         bool, typer.Option("--stolen", help="also end the tokens and temporary grants that it has created")
     ] = False,
@@ -152,9 +159,9 @@ def retire(
     Events that the node has recorded but not yet sent will never be accepted. If you need them, let the node
     send them first.
 
-    The time from its last entry to now is a gap, which taints results. There is none if the node has stopped
-    cleanly within the last hour, or with --nothing-unsent. You can also confirm that later: repeat the
-    command with that option, and rewind the pipelines.
+    The time from its last entry to now is a gap, which taints results. Even after a clean stop, the node may
+    have run again offline. With --nothing-unsent, you confirm that nothing is missing, and there is no gap.
+    You can also confirm that later: repeat the command with that option, and rewind the pipelines.
 
     Example: meshfold node retire edge-1
     """
@@ -165,7 +172,11 @@ def retire(
         meant = response.name == node or response.id.startswith(node)
         return meant and any(tag_of(key).hex() == response.id for key in policy.revoked)
 
-    request = RetireMember(node, "stolen" if stolen else "unneeded", nothing_unsent)
+    if if_stopped and not nothing_unsent:
+        raise ConfigError("--if-stopped limits --nothing-unsent", fix="pass both", item="--if-stopped")
+    request = RetireMember(
+        node, "stolen" if stolen else "unneeded", nothing_unsent and not if_stopped, if_stopped
+    )
 
     async def operation(client: Node) -> Retirement:
         retired = await client.admin.change_policy(MEMBER_RETIRE, request, done)

@@ -25,13 +25,14 @@ from meshfold_core.model.route import UNBOUNDED_NS, Route, max_age_ns
 from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, TASK_STOP_SEQ, progress_batch
+from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, progress_batch, stop_seq
 from meshfold_mesh.durable.options import ShareOptions
 from meshfold_mesh.durable.writing.progress_reporter import INTERVAL_S, QUIET_SHARE, SPARSE_S_MAX, fills_route
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_native import (
     OperatorInfo,
     Report,
+    format_level_of,
     install_announcer,
     now_ns,
     progress_interval,
@@ -204,5 +205,6 @@ class OutputProgress:
                 after += (report_batch(output.route, content) for content in last)
             if output.is_stopping:
                 address = output.route.address
-                after.append(OutputBatch(address, TASK_STOP_SEQ, 0, Report().encode(), b"", PROGRESS_SCHEMA))
+                seq = stop_seq(format_level_of(self._graph), of_task=True)
+                after.append(OutputBatch(address, seq, 0, Report().encode(), b"", PROGRESS_SCHEMA))
         return [*before, *results, *after]

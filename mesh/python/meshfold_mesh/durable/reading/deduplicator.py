@@ -30,7 +30,7 @@ from meshfold_mesh.durable.entry import (
     is_replaceable,
     is_retirement,
     is_statement,
-    is_stop,
+    stop_until_ns,
 )
 from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.durable.reading.absent_writers import AbsentWriters
@@ -320,7 +320,11 @@ class Deduplicator:
         if self.settings.progress:
             report = self.absent.apply_replay(report, signer, envelope.producer_id)
         return self.gaps.check(
-            report, envelope.position, signer, has_overtaken=has_overtaken, is_stop=is_stop(header)
+            report,
+            envelope.position,
+            signer,
+            has_overtaken=has_overtaken,
+            complete_until_ns=stop_until_ns(header, report.stored_ns),
         )
 
     def _is_copy(self, report: Batch) -> bool:

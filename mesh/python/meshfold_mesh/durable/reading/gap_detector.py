@@ -37,7 +37,6 @@ from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS, EVENTS_MAX, NO_INCARNATION, ProducerPosition
 from meshfold_mesh.durable.reading.absent_writers import AbsentWriters, signed_ns
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
-from meshfold_mesh.protocol.retirements import complete_until_ns
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import Gap, batch_times, has_stopped
@@ -146,14 +145,14 @@ class GapDetector:
         *,
         is_repeated: bool = False,
         has_overtaken: bool = False,
-        is_stop: bool = False,
+        complete_until_ns: int = 0,
     ) -> Batch:
         """Return a new batch or a report with its findings. Call it before its numbers are in the offset.
 
         :param signer: the name of its sender
         :param is_repeated: whether an earlier run of the reader has read it, and has not finished it
         :param has_overtaken: whether it has overtaken earlier frames on a link, which will follow
-        :param is_stop: whether it says that its producer stops with nothing left to send
+        :param complete_until_ns: the result of `stop_until_ns`
         """
         offset = self._offset
         progress = self._settings.progress
@@ -199,7 +198,7 @@ class GapDetector:
         else:
             last, events, is_restored = _position_after(frame)
             may_repeat |= is_restored and batch.count > 0
-            is_stopped = progress and not (batch.count or is_stop) and has_stopped(batch.meta)
+            is_stopped = progress and not (batch.count or complete_until_ns) and has_stopped(batch.meta)
             after = ProducerState(
                 writer,
                 *last,
@@ -214,7 +213,7 @@ class GapDetector:
                 missing=missing,
                 home_ns=batch.home_ns,
                 member=member,
-                compared_ns=(complete_until_ns(batch.hlc, batch.stored_ns),) if is_stop and writer else (),
+                compared_ns=(complete_until_ns,) if complete_until_ns and writer else (),
             )
             if writer in self._absent.confirmed:
                 batch, after = self._absent.apply_confirmation(batch, after)

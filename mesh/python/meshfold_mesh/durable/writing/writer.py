@@ -20,13 +20,13 @@ from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import (
     PROGRESS_SCHEMA,
-    STOP_SEQ,
     EntryHeader,
     ProducerId,
     Sealable,
     Sections,
     pack,
     progress_batch,
+    stop_seq,
 )
 from meshfold_mesh.durable.options import ShareOptions
 from meshfold_mesh.durable.position import ProducerPosition
@@ -243,7 +243,8 @@ class RouteWriter:
 
     def add_stop_report(self, content: bytes) -> None:
         """Queue the report that this node stops with nothing left to send."""
-        self.staged.append(self.seal(Sections(STOP_SEQ, 0, content, b""), EntryHeader(), PROGRESS_SCHEMA))
+        report = Sections(stop_seq(self._me.format_level, of_task=False), 0, content, b"")
+        self.staged.append(self.seal(report, EntryHeader(), PROGRESS_SCHEMA))
         self._committer.wake()
 
     def hold_report(self, content: bytes) -> None:

@@ -5,7 +5,6 @@ extended. Removing a member deletes its record, which is allowed only after it w
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 from msgspec import structs
 
@@ -25,7 +24,6 @@ from meshfold_mesh.protocol.members import (
     RecordedMembers,
     RetiredMember,
     RetireMember,
-    RetirementGaps,
 )
 from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery
 from meshfold_mesh.protocol.policy import SignedChange
@@ -36,6 +34,7 @@ from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.rollout import Rollout
 from meshfold_mesh.voter.state.credential_renewal import logged_grants
 from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
+from meshfold_mesh.voter.store.retirement_gaps import RetirementGapFinder
 from meshfold_security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -45,7 +44,6 @@ class MemberHandlers:
     """Serves queries about members on one voter.
 
     :param revoking: the lock that serialises revocations
-    :param find_gaps: see `RetirementGapFinder.find`
     """
 
     def __init__(
@@ -59,9 +57,9 @@ class MemberHandlers:
         revoking: asyncio.Lock,
         *,
         creations: Creations,
-        find_gaps: Callable[[Identity], Awaitable[RetirementGaps | None]],
+        gaps: RetirementGapFinder,
     ) -> None:
-        self._find_gaps = find_gaps
+        self._gaps = gaps
         self._creations = creations
         self._rollout = rollout
         self._expected = expected
@@ -119,6 +117,11 @@ class MemberHandlers:
             )
         if request.nothing_unsent:
             self._check_confirmation(identity, request.node)
+        is_confirmed = request.nothing_unsent or (
+            request.nothing_unsent_if_stopped
+            and not self._trust.directory.alive(identity.tag)
+            and await self._gaps.has_stopped(identity)
+        )
         # Only an operator replaces voters. Any other sender could hide a stolen member in this way.
         if request.reason != "replaced" or not is_operator(sender.name):
             await self._creations.begin_retirement(identity)
@@ -134,10 +137,11 @@ class MemberHandlers:
         if request.reason == "stolen":
             ended = await self._creations.end_tokens_and_grants(identity)
         await self._creations.finish_retirement(identity)
-        if request.nothing_unsent:
+        if is_confirmed:
             # Only now, because it must not apply to a node that can still record.
             await self._control.members.confirm_nothing_unsent(identity)
-        gaps = await self._find_gaps(identity)
+            await self._gaps.wait_until_stored(identity)
+        gaps = await self._gaps.find(identity)
         await self._expected.forget(identity)
         record = store.record
         tokens = self._control.invites.open_for(identity.name, self._me.clock.now_ms())

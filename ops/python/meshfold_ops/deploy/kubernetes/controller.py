@@ -143,7 +143,8 @@ def _remove(pod: VoterPod, member: RecordedMember) -> None:
     What it has created is kept. If an operator has retired it, it may be stolen, so the operator decides.
     """
     if not member.retired:
-        pod.run("node", "retire", member.id)
+        # Its pod may have been killed, in which case the gap is real.
+        pod.run("node", "retire", member.id, "--nothing-unsent", "--if-stopped")
         pod.run("node", "accept", member.id)
     try:
         pod.run("node", "rm", member.id)
