@@ -150,7 +150,7 @@ async def test_events_that_a_refill_of_a_copy_lacks_are_a_gap_unless_they_were_r
     office.pipe(COPY).tumbling_window("1h", aggregate=mf.sum_()).map(int).into(early)
     await truck.publish(COPIES, 1, until="replicated")
     await mesh.stop(truck)
-    await mesh.command("node retire truck-1")
+    await mesh.command("node retire truck-1 --nothing-unsent")
     await mesh.advance(90 if fault == "revoked" else 25)
     await other.publish(COPIES, 2, until="replicated")
     centre.wipe_broker()
