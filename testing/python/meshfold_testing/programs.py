@@ -129,7 +129,7 @@ class NodeProgram(Program):
     def is_connected(self) -> bool:
         """Whether its node has a connection to the broker."""
         node = self.node
-        session = node and node._lifecycle.connected()  # pyright: ignore[reportPrivateUsage] - not public API
+        session = None if node is None else node._lifecycle.connected()  # pyright: ignore[reportPrivateUsage] - not public API
         return session is not None and session.connection.transport.connected
 
     def set_app(self, app: App | Path | None) -> None:
