@@ -40,6 +40,7 @@ pub(crate) fn batch_order(
 
 /// Return the distinct full keys in order of appearance, and the index of the last event of each.
 #[pyfunction]
+#[allow(clippy::type_complexity, reason = "plain data for one batch")]
 pub(crate) fn batch_keys<'a>(
     py: Python<'_>,
     meta: &'a [u8],
