@@ -31,6 +31,8 @@ class Rig(Closing):
         self.events: list[Event[Any]] = []
         for port in self.info.inputs:
             self.net.expose(port, f"it.{port}")
+        if "late" in self.info.outputs:
+            self.net.expose("late", "it.late")
         for port in self.info.outputs:
             self.graph.observe(self.net.route(f"it.{port}"), self.events.append)
         self.net.start()

@@ -54,7 +54,8 @@ _Routes = Mapping[str, Route[Any]]
 class _Operator(NamedTuple):
     """What a template is for its parameters.
 
-    :param build: appends its stages to a pipeline on the first input. It gets the route of each port
+    :param build: appends its stages to a pipeline on the first input. It gets the route of each port, except
+        for the side outputs that nothing reads
     :param result: the type of `out`, unless a connection gives it another one. None: as the catalog says
     :param aggregates: the aggregates in the result, by field. A result that is not a record has the name ""
     :param field: the field of its input that a function reads
@@ -127,7 +128,9 @@ class _OperatorTemplate(NativeActor):
         return {} if result is None else {"out": Var("out", default=Any if result is dict else result)}
 
     def native(self) -> Native:
-        return self._native(self.wiring.routes)
+        # With a side output, a stage assumes that the program handles those events, also in a rewind.
+        unread = self.definition[2].keys() - self.wiring.connected - {"out"}
+        return self._native({port: r for port, r in self.wiring.routes.items() if port not in unread})
 
     def _native(self, routes: _Routes) -> Native:
         first = next(iter(self.definition[1]))
@@ -262,7 +265,7 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     options: dict[str, Any] = {"idle": idle, "expire": expire}
     options["aggregate"] = aggregates[0] if isinstance(aggregate, str) else aggregates
 
-    def group(values: Pipeline[Any], late: Route[Any]) -> Any:
+    def group(values: Pipeline[Any], late: Route[Any] | None) -> Any:
         if size is not None:
             return values.sliding_count_window(size, **options)
         timed: dict[str, Any] = {
@@ -281,7 +284,7 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
         return values.tumbling_window(width, empty=empty, **timed)
 
     def build(values: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
-        windows: Pipeline[Any] = group(values, routes["late"])
+        windows: Pipeline[Any] = group(values, routes.get("late"))
         if not isinstance(aggregate, str):
             windows = windows.map(record({name: value[place] for place, name in enumerate(named)}))
         return windows if results is None else windows.results(results)
