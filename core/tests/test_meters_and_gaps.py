@@ -53,6 +53,61 @@ def test_the_increases_of_windows_add_up_across_gaps_resets_and_missing_values()
     ]
 
 
+#: The readings in each window, and the results. A string is a tainted one.
+COUNTERS: dict[str, tuple[list[list[float]], list[float | str]]] = {
+    "false zero": ([[40000, 40001, 0, 40002, 40003]], [3]),
+    "false zeros across windows": ([[40000, 40001, 0], [0], [40002, 40003]], [1, 0, 2]),
+    "false low reading": ([[40000, 40001, 17, 0, 40002, 30000, 40003]], [3]),
+    "false negative reading": ([[40000, 40001, -1, 40002]], [2]),
+    "low reading at the end": ([[40000, 40001, 17], [40002, 40003]], ["18", "2"]),
+    "dip": ([[40000, 40001, 40000.96, 40002, 40003]], [3]),
+    "dip across windows": ([[40000, 40001, 40000.5], [40001, 40000.5, 40002]], [1, 1]),
+    "set back": ([[40000, 40001, 38000, 38001], [38002]], ["2", 1]),
+    "reset": ([[40000, 40001, 0, 1, 2]], [3]),
+    "reset across windows": ([[40000, 40001, 0], [1, 2]], [1, 2]),
+    "reset between readings": ([[40000, 40004, 2, 6]], [10]),
+    "daily resets": ([[0, 4, 8], [0, 4, 8, 12], [0, 4, 8, 12]], [8, 12, 12]),
+    "false zero after a reset": ([[40000, 0, 100, 101, 0, 102]], [102]),
+    "return after counting": ([[40000, 0, 1, 2, 40003]], ["3"]),
+    "replaced meter": ([[40000, 40001, 25000, 25001]], ["2"]),
+    "int16": ([[32000, 32500, -32536, -32036]], [1500]),
+    "int16 across windows": ([[32000, 32500], [-32536], [-32036]], [500, 500, 500]),
+    "int32": ([[2**31 - 10, -(2**31) + 10]], [20]),
+    "uint16": ([[65000, 65500, 464, 964]], [1500]),
+    "five digits": ([[99990, 99995, 0, 5]], [15]),
+    "scaled int16": ([[3200.5, 3250.5, -3253.5, -3203.5]], ["100"]),
+}
+
+
+@pytest.mark.parametrize("name", COUNTERS)
+def test_the_increase_of_a_counter_that_steps_back_is_right_or_tainted(name: str) -> None:
+    windows, expected = COUNTERS[name]
+    results: list[float | str] = []
+
+    def record(event: mf.Event[float]) -> None:
+        results.append(f"{event.value:g}" if "STATE_PARTIAL" in event.taints else event.value)
+
+    state = None
+    for minute, readings in enumerate(windows):
+        with mf.Graph() as graph:
+            graph.observe(OTHER, record)
+            operator = graph.pipe(IN).tumbling_window("1m", aggregate=increase()).into(OTHER)
+            if state is not None:
+                operator.restore(state)
+            for second, reading in enumerate(readings, 60 * minute):
+                graph.publish(IN, float(reading), time=second * S)
+            state = operator.checkpoint()
+            if minute == len(windows) - 1:
+                graph.finish()
+    assert results == expected
+
+
+def test_hopping_windows_remember_the_level_before_a_false_zero() -> None:
+    readings = list(zip(range(0, 180, 30), (500, 501, 0, 0, 504, 505), strict=True))
+    results = results_of(lambda values: values.hopping_window("1m", "30s", aggregate=increase()), readings)
+    assert results == [0, 1, 1, 0, 3, 4, 1]
+
+
 def test_a_swapped_pair_reaches_a_scan_in_order_and_a_later_straggler_is_late() -> None:
     def used(state: tuple[float, float], reading: float) -> tuple[float, float]:
         last, total = state

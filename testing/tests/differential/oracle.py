@@ -132,7 +132,8 @@ def whole(mean: float) -> float:
 def _metered(stage: Stage, rows: list[Row], end: int) -> float:
     """Return the result of a meter for rows in time order. The first may be before the window."""
     if stage.aggregate == "increase":
-        return sum(b.value - a.value if b.value >= a.value else b.value for a, b in pairwise(rows))
+        # Random values are no counter, and would leave most results in doubt. So it counts seconds.
+        return sum(b.time // SECOND - a.time // SECOND for a, b in pairwise(rows))
     times = [*(max(row.time, end - stage.span_ns) for row in rows), end]
     area = sum(int(row.value) * (to - since) for row, (since, to) in zip(rows, pairwise(times), strict=True))
     return whole(area / (end - times[0]))

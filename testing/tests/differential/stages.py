@@ -8,7 +8,7 @@ from typing import Any, Final
 import meshfold as mf
 from core.tests.window_kinds import windowed
 from meshfold.core import KeyState, Pipeline, event_time, if_else, increase, time_weighted_mean
-from testing.tests.differential.oracle import AGGREGATES, HIGH, INVALID, LOW, NO_MATCH, Stage, whole
+from testing.tests.differential.oracle import AGGREGATES, HIGH, INVALID, LOW, NO_MATCH, SECOND, Stage, whole
 from testing.tests.differential.pipelines import TIME_WINDOWS
 from testing.tests.differential.plan import OFFICE, UNDECLARED, Plan
 
@@ -18,7 +18,7 @@ _NATIVE: Final[dict[str, Any]] = {
     "min": mf.min_(),
     "max": mf.max_(),
     "count": mf.count(),
-    "increase": increase(),
+    "increase": increase(of=event_time // SECOND),
     "time_weighted_mean": time_weighted_mean(),
 }
 
@@ -222,7 +222,8 @@ def _templates(stages: Sequence[Stage]) -> list[tuple[str, dict[str, Any]]]:
         if stage.kind == "final":
             next(config for name, config in reversed(templates) if name == "window")["results"] = "final"
         elif stage.aggregate:
-            aggregate = "sum(1.0)" if stage.aggregate == "count" else stage.aggregate
+            forms = {"count": "sum(1.0)", "increase": f"increase(event_time // {SECOND})"}
+            aggregate = forms.get(stage.aggregate, stage.aggregate)
             templates.append(("window", {"aggregate": aggregate, **_window_options(stage)}))
         elif stage.kind == "key_by":
             parity = "'odd' if value % 2 == 1 else 'even'"

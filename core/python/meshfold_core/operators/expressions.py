@@ -610,7 +610,9 @@ def increase(*, of: Expr | None = None) -> Aggregate[float]:
     """The increase of a counter in a window of event time, such as the reading of an energy meter.
 
     It counts from the last value of the key before the window, so the results of adjacent windows add up to
-    the whole increase. A value below the previous one is a reset to 0, as in Prometheus.
+    the whole increase. A reset to 0 and a wrap of a register count, whereas a small dip and a false reading
+    after which the counter returns do not. A result that the readings leave in doubt is tainted
+    STATE_PARTIAL.
 
     >>> with graph.pipe(celsius).tumbling_window("1us", aggregate=increase()).stream() as used:
     ...     numbers = graph.publish_many(celsius, [10.0, 12.0, 15.0, 1.0], times=[0, 500, 1_000, 1_500])

@@ -8,12 +8,13 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::meter::{Last, Meter, Sample};
+use super::meter::{Last, Meter, Sample, Start};
 use super::top::{Ranked, Top};
 use crate::expr::Fault;
 use crate::operator::fold::{Numbers, Running};
 use crate::operator::{Aggregate, BuildError, Chunk, Item};
 use crate::outage::Outage;
+use crate::registry::STATE_PARTIAL;
 use crate::value::Value;
 
 enum Measure {
@@ -54,18 +55,17 @@ impl Partial {
 }
 
 /// For each measure of a meter, the last number before a window. Empty stands for none.
+///
+/// If a measure has a `Start::peak`, those of all measures follow. Format level 4 ignores them, so it reads this too.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Before(Vec<Last>);
 
-impl Partials {
-    /// Make the last numbers among these items those before a later window.
-    pub(super) fn carry(&self, before: &mut Before) {
-        before.0.resize(self.0.len(), Last::None);
-        for (partial, before) in self.0.iter().zip(&mut before.0) {
-            if let Partial::Samples(samples) = partial {
-                let last = samples.iter().max_by_key(|(time, _)| *time);
-                *before = last.copied().map_or(*before, Last::Dated);
-            }
+impl Before {
+    fn start(&self, place: usize, measures: usize) -> Start {
+        let peak = self.0.get(measures + place).and_then(Last::sample);
+        Start {
+            last: self.0.get(place).copied().unwrap_or(Last::None),
+            peak: peak.map(|(_, number)| number),
         }
     }
 }
@@ -260,19 +260,40 @@ impl Content {
         }
     }
 
-    /// Return the result of the window with this first and last ns.
+    /// Make the last numbers among these items those before a later window.
+    pub(super) fn carry(&self, partials: &Partials, before: &mut Before) {
+        let pairs = self.measures.iter().zip(&partials.0).enumerate();
+        let starts = pairs.map(|(place, pair)| {
+            let start = before.start(place, self.measures.len());
+            match pair {
+                (Measure::Meter(meter), Partial::Samples(samples)) => meter.carry(samples, start),
+                _ => start,
+            }
+        });
+        let starts: Vec<_> = starts.collect();
+        before.0 = starts.iter().map(|start| start.last).collect();
+        if starts.iter().any(|start| start.peak.is_some()) {
+            let peaks = starts.iter().map(|start| start.peak);
+            (before.0).extend(peaks.map(|peak| peak.map_or(Last::None, Last::Undated)));
+        }
+    }
+
+    /// Return the result of the window with this first and last ns, and its taints.
     pub(super) fn result(
         &self,
         partials: Partials,
         bounds: (i64, i64),
         before: &Before,
         outages: &[&Outage],
-    ) -> Result<Value, Fault> {
+    ) -> Result<(Value, u64), Fault> {
+        let mut taints = 0;
         let pairs = self.measures.iter().zip(partials.0).enumerate();
-        self.each(pairs.map(|(place, pair)| match pair {
+        let value = self.each(pairs.map(|(place, pair)| match pair {
             (Measure::Meter(meter), Partial::Samples(samples)) => {
-                let before = before.0.get(place).and_then(Last::sample);
-                Ok(meter.value(samples, bounds, before, outages))
+                let before = before.start(place, self.measures.len());
+                let (value, is_doubtful) = meter.value(samples, bounds, before, outages);
+                taints |= if is_doubtful { STATE_PARTIAL } else { 0 };
+                Ok(value)
             }
             (_, Partial::Values(mut values)) => {
                 values.sort_by_key(|(time, _)| *time);
@@ -285,7 +306,8 @@ impl Content {
             }
             (Measure::Top(top), Partial::Top(best)) => Ok(top.value(best)),
             _ => Err("the saved state is that of another aggregate"),
-        }))
+        }))?;
+        Ok((value, taints))
     }
 
     /// Return the result of inputs in the given order.
@@ -295,6 +317,6 @@ impl Content {
         }
         let mut partials = self.begin();
         inputs.for_each(|input| self.push(&mut partials, 0, input));
-        self.result(partials, (0, 0), &Before::default(), &[])
+        Ok(self.result(partials, (0, 0), &Before::default(), &[])?.0)
     }
 }

@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::counter::{Counter, Increase};
 use crate::expr::{Expr, Fault};
 use crate::number::Number;
 use crate::operator::fold::Missing;
@@ -36,7 +37,7 @@ pub(super) type Sample = (i64, f64);
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum Last {
     None,
-    /// From a state of format level 3, which precedes all outages.
+    /// A `Start::peak`, or a number from a state of format level 3, which precedes all outages.
     Undated(f64),
     Dated(Sample),
 }
@@ -49,6 +50,14 @@ impl Last {
             Self::Dated(sample) => Some(sample),
         }
     }
+}
+
+/// What a window continues from.
+#[derive(Clone, Copy)]
+pub(super) struct Start {
+    pub(super) last: Last,
+    /// See `Counter::peak`.
+    pub(super) peak: Option<f64>,
 }
 
 impl Meter {
@@ -67,39 +76,64 @@ impl Meter {
         Ok(Value::Float(number.float()))
     }
 
-    /// Return the result of the window with this first and last ns.
-    ///
-    /// * `before`: the last number before it
+    /// Return what the window after these samples continues from.
+    pub(super) fn carry(&self, samples: &[Sample], before: Start) -> Start {
+        let Some(last) = samples.iter().max_by_key(|(time, _)| *time) else {
+            return before;
+        };
+        let peak = match self.what {
+            What::Increase => increase(&sorted(samples.to_vec()), before),
+            What::TimeWeightedMean => None,
+        };
+        Start {
+            last: Last::Dated(*last),
+            peak: peak.and_then(|it| it.counter.peak),
+        }
+    }
+
+    /// Return the result of the window with this first and last ns, and whether it is doubtful.
     pub(super) fn value(
         &self,
-        mut samples: Vec<Sample>,
+        samples: Vec<Sample>,
         (start, end): (i64, i64),
-        before: Option<Sample>,
+        before: Start,
         outages: &[&Outage],
-    ) -> Value {
-        samples.sort_by_key(|(time, _)| *time);
-        samples.splice(..0, before.map(|(time, number)| (time.min(start), number)));
-        self.missing.result(Number::Float(match self.what {
-            What::Increase if samples.is_empty() => f64::NAN,
-            What::Increase => increase(&samples),
+    ) -> (Value, bool) {
+        let mut samples = sorted(samples);
+        let (number, is_doubtful) = match self.what {
+            What::Increase => increase(&samples, before).map_or((f64::NAN, false), |it| {
+                (it.total.max(0.0), it.is_doubtful())
+            }),
             What::TimeWeightedMean => {
-                time_weighted_mean(&samples, (start, end.saturating_add(1)), outages)
+                let before = before.last.sample();
+                samples.splice(..0, before.map(|(time, number)| (time.min(start), number)));
+                let until = end.saturating_add(1);
+                (time_weighted_mean(&samples, (start, until), outages), false)
             }
-        }))
+        };
+        (self.missing.result(Number::Float(number)), is_doubtful)
     }
 }
 
-/// A number below the previous one means that the counter has started again from 0.
-fn increase(samples: &[Sample]) -> f64 {
-    let steps = samples.windows(2).map(|two| (two[0].1, two[1].1));
-    steps.fold(0.0, |total, (earlier, later)| {
-        total
-            + if later < earlier {
-                later
-            } else {
-                later - earlier
-            }
-    })
+fn sorted(mut samples: Vec<Sample>) -> Vec<Sample> {
+    samples.sort_by_key(|(time, _)| *time);
+    samples
+}
+
+/// None if there is no number at all.
+fn increase(samples: &[Sample], before: Start) -> Option<Increase> {
+    let mut numbers = (before
+        .last
+        .sample()
+        .into_iter()
+        .chain(samples.iter().copied()))
+    .map(|(_, number)| number);
+    let mut increase = Increase::after(Counter {
+        last: numbers.next()?,
+        peak: before.peak,
+    });
+    numbers.for_each(|number| increase.push(number));
+    Some(increase)
 }
 
 /// Each number holds until the next one, and the last until `until`, but not in an outage.

@@ -3,6 +3,7 @@
 
 mod content;
 mod count;
+mod counter;
 mod frame;
 mod meter;
 mod panes;

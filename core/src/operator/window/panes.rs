@@ -360,8 +360,7 @@ impl<S: Shape> Windowed<S> {
         let (number, before) = (open.number, self.before(open, pane));
         let mut taints = self.gap_taints(key, open, pane) | STATE_EARLY;
         let summary = self.summary(number, pane, true);
-        let known =
-            (summary.as_ref()).and_then(|own| self.known_after(open, pane, own, before.clone()));
+        let known = (summary.as_ref()).and_then(|own| self.known_after(open, pane, own));
         if let Some(entry) = self.keys.get_mut(key) {
             taints |= std::mem::take(&mut entry.mark);
             entry.state.known = known;
@@ -416,8 +415,7 @@ impl<S: Shape> Windowed<S> {
         }
         let gap_taints = self.gap_taints(key, open, pane);
         let mut summary = self.summary(number, pane, forced.is_some());
-        let known =
-            (summary.as_ref()).and_then(|own| self.known_after(open, pane, own, before.clone()));
+        let known = (summary.as_ref()).and_then(|own| self.known_after(open, pane, own));
         if let (None, Some(known), true) = (&summary, &open.known, self.memory.has_empty) {
             // Without a watermark, only the windows between those with items are known to be empty.
             if forced.is_some() && self.shape.next(&self.slices, number, open.done).is_none() {

@@ -128,9 +128,9 @@ impl Summary {
         &self.causes.latest
     }
 
-    /// See `Partials::carry`.
-    pub(super) fn carry(&self, before: &mut Before) {
-        self.partials.carry(before);
+    /// See `Content::carry`.
+    pub(super) fn carry(&self, content: &Content, before: &mut Before) {
+        content.carry(&self.partials, before);
     }
 
     /// The id of the item that arrived last.
@@ -210,6 +210,8 @@ impl Summary {
     ) -> Result<Item, Fault> {
         let mut item = self.causes.latest;
         item.lineage.context_mut().window = Some((bounds.0, bounds.1.saturating_add(1)));
-        Ok(item.with(content.result(self.partials, bounds, before, outages)?))
+        let (value, taints) = content.result(self.partials, bounds, before, outages)?;
+        item.mark(taints);
+        Ok(item.with(value))
     }
 }

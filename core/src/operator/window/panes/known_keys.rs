@@ -12,6 +12,9 @@ use crate::operator::{Item, Out};
 use crate::registry::{STATE_EARLY, STATE_PARTIAL};
 use crate::value::Value;
 
+/// The provisional result of a meter considers so many slices of the earlier windows that are not final.
+const CARRIED_MAX: usize = 4;
+
 /// What keys keep.
 #[derive(Clone, Copy)]
 pub(in crate::operator::window) struct Memory {
@@ -83,16 +86,21 @@ impl<S: Shape> Windowed<S> {
 
     /// Return the last numbers of a key before a window.
     pub(super) fn before(&self, open: &Open, pane: Pane) -> Before {
-        let known = open.known.as_ref().filter(|known| pane.end <= known.until);
-        let mut before = known.map(|known| known.before.clone()).unwrap_or_default();
+        let mut before = Self::kept_before(open, pane);
         if self.content.has_meters() {
             let earlier = (open.number, i64::MIN)..(open.number, pane.start);
-            let last = self.slices.range(earlier).next_back();
-            if let Some(summary) = last.and_then(|(_, slice)| slice.summary.as_ref()) {
-                summary.carry(&mut before);
+            let last: Vec<_> = self.slices.range(earlier).rev().take(CARRIED_MAX).collect();
+            for summary in last.iter().rev().filter_map(|it| it.1.summary.as_ref()) {
+                summary.carry(&self.content, &mut before);
             }
         }
         before
+    }
+
+    /// Like `before`, without the slices that the key still has.
+    fn kept_before(open: &Open, pane: Pane) -> Before {
+        let known = open.known.as_ref().filter(|known| pane.end <= known.until);
+        known.map_or_else(Before::default, |known| known.before.clone())
     }
 
     /// Return the taints that say that the last numbers of a key before a window may be wrong.
@@ -107,12 +115,11 @@ impl<S: Shape> Windowed<S> {
         open: &Open,
         pane: Pane,
         summary: &Summary,
-        mut before: Before,
     ) -> Option<Box<Known>> {
         if !(self.memory.has_empty || self.content.has_meters()) {
             return None;
         }
-        let number = open.number;
+        let (number, mut before) = (open.number, Self::kept_before(open, pane));
         let mut before_time = open
             .known
             .as_ref()
@@ -123,7 +130,7 @@ impl<S: Shape> Windowed<S> {
             if let Some(summary) = &slice.summary {
                 before_time = summary.latest().time;
                 before_taints = summary.latest().taints & (STATE_EARLY | STATE_PARTIAL);
-                summary.carry(&mut before);
+                summary.carry(&self.content, &mut before);
             }
         }
         let mut blank = summary.latest().clone().with(Value::None);
