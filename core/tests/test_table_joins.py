@@ -88,13 +88,13 @@ def test_an_event_whose_version_is_gone_is_late_and_gets_no_other() -> None:
     assert join.late == 1
 
 
-def test_a_version_is_kept_for_eight_days_after_it_stopped_applying() -> None:
+def test_a_version_is_kept_however_long_ago_it_stopped_applying() -> None:
     join = Join(lambda events: events.lookup_join(TABLE))
     join.graph.publish_many(TABLE, [1, 99, 2], times=[START, START + 400 * DAY, START + DAY])
     for day in (7, 9, 20):
         set_storage_time(join.graph, START + day * DAY)
         join.graph.publish_many(TABLE, [day, day], keys=["other"] * 2, times=[day, day + 1])
-        assert join.look_up(START) == (1 if day == 7 else None)
+        assert join.look_up(START) == 1
         assert join.look_up(START + day * DAY) == 2
 
 

@@ -180,13 +180,17 @@ impl Lookup {
                 Some(Version::Found(right)) => right.clone(),
                 // The item would have waited for this version.
                 Some(Version::Later(right)) if self.waiting.is_some() => right.clone(),
-                Some(Version::Gone) => return self.lose(DropReason::Late, &item, out),
+                Some(Version::Gone) => return self.lose(DropReason::Late, Cause::Late, &item, out),
                 None if self.table.rows.has_lost(&key) => {
                     taints = DELIVERY_DROPPED | STATE_PARTIAL;
                     break;
                 }
                 Some(Version::Later(_)) | None => continue,
             };
+            if !self.stored.is_empty() && self.table.rows.get(&key).is_none() {
+                // The row has to remember this use, so that a later correction is reported.
+                (self.table).insert(&key, &right, right.time, &mut self.counter, out);
+            }
             self.table.record_use(&key, Some(&item.key), item.time);
             return self.emit(&item, Some(&right), 0, false, out);
         }
@@ -203,19 +207,19 @@ impl Lookup {
             Some(Missing::Drop) if taints | self.gap_taints(&item, None) == 0 => {
                 out.drop(DropReason::Expired, &item);
             }
-            _ => self.lose(DropReason::Expired, &item, out),
+            _ => self.lose(DropReason::Expired, Cause::Dropped, &item, out),
         }
     }
 
-    fn lose(&mut self, reason: DropReason, item: &Item, out: &mut Out) {
+    fn lose(&mut self, reason: DropReason, cause: Cause, item: &Item, out: &mut Out) {
         out.drop(reason, item);
         match &mut self.waiting {
             Some(waiting) => {
                 waiting
                     .watermarks
-                    .lose_item(Cause::Dropped, &item.key, item, item.time, out);
+                    .lose_item(cause, &item.key, item, item.time, out);
             }
-            None => out.lose(Cause::Dropped, item),
+            None => out.lose(cause, item),
         }
     }
 
@@ -223,7 +227,7 @@ impl Lookup {
         let key = self.key(item);
         let has_versions = self.settings.versioned && out.is_durable() && !out.is_live;
         let since = if has_versions { item.time } else { i64::MIN };
-        if has_versions && self.stored.is_empty() {
+        if !self.stored.pass(item, self.settings.versions_max) && has_versions {
             self.table
                 .report_if_late(&key, item, self.by.is_empty(), out);
         }
@@ -340,7 +344,7 @@ impl Operator for Lookup {
             .filter(|it| it.len() >= self.table.len());
         let has_shed = waiting.is_some_and(|it| it.watermarks.shed(it.len(), out) || it.shed(out));
         self.pass_on(out);
-        has_shed || self.table.shed(&mut self.counter)
+        has_shed || self.table.shed()
     }
 
     fn rows(&self) -> usize {

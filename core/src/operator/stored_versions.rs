@@ -1,12 +1,13 @@
-//! All stored versions of the table of a `lookup_join`, which a rewind reads before its events.
+//! All stored versions of the table of a `lookup_join`, which a rewind or a new pipeline reads before its events.
 //!
 //! They are not part of the state. The replay still builds the ordinary table, which applies again afterwards.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::Item;
 use super::keyed::Key;
 use super::versions::Version;
+use crate::event::EventId;
 
 /// A table with more versions is read in the order of the store. Its late versions are then reported again.
 const VERSIONS_MAX: usize = 1 << 20;
@@ -15,6 +16,9 @@ const VERSIONS_MAX: usize = 1 << 20;
 pub(super) struct StoredVersions {
     rows: HashMap<Key, BTreeMap<i64, Item>>,
     count: usize,
+    ids: HashSet<EventId>,
+    /// Those that the replay has passed.
+    passed: HashSet<EventId>,
 }
 
 impl StoredVersions {
@@ -27,10 +31,26 @@ impl StoredVersions {
     pub(super) fn insert(&mut self, key: Key, item: Item) {
         self.count += 1;
         if self.count > VERSIONS_MAX {
-            self.rows = HashMap::new();
+            (self.rows, self.ids) = Default::default();
         } else {
+            self.ids.insert(item.id);
             self.rows.entry(key).or_default().insert(item.time, item);
         }
+    }
+
+    /// Record that the replay has reached a version, and return whether the items before it have been able to use it.
+    ///
+    /// The ordinary table takes over at the first new version, or once it has all, if it has `room` for them.
+    pub(super) fn pass(&mut self, item: &Item, room: usize) -> bool {
+        if self.is_empty() {
+            return false;
+        }
+        let is_known = self.ids.contains(&item.id);
+        self.passed.insert(item.id);
+        if !is_known || (self.passed.len() == self.ids.len() && self.count <= room) {
+            *self = Self::default();
+        }
+        is_known
     }
 
     /// See `Versions::at`.

@@ -1,13 +1,12 @@
 //! The table of a `lookup_join`: the newest row of each key, and for a durable input the earlier versions.
 //!
-//! A version applies from its event time until that of the next one. It is kept for `WAIT_MAX` after the next one was
-//! stored, as long as there is room. An item whose version is gone finds no other in its place.
+//! A version applies from its event time until that of the next one. It is kept as long as there is room, because
+//! nothing limits how old the next item is. An item whose version is gone finds no other in its place.
 
 use serde::{Deserialize, Serialize};
 
 use super::keyed::{Key, Keyed};
 use super::sorted::Sorted;
-use super::watermark::WAIT_MAX;
 use super::{Item, Out, Table};
 
 use crate::gap::{Cause, Gap, Scope, TIMES};
@@ -136,11 +135,8 @@ impl Versions {
         self.earlier.insert(place, older.1);
         self.queue.insert(*counter, (key.clone(), place, now));
         for _ in 0..2 {
-            let oldest = self.queue.range(..).next().map(|(_, (.., stored))| *stored);
             if self.queue.len() > self.earlier_max {
-                self.remove_oldest(None, counter);
-            } else if oldest.is_some_and(|stored| stored < now.saturating_sub(WAIT_MAX)) {
-                self.remove_oldest(Some(now), counter);
+                self.remove_oldest();
             }
         }
     }
@@ -212,8 +208,8 @@ impl Versions {
         })
     }
 
-    /// Remove the version that was replaced first, unless the next one is later than `now`.
-    fn remove_oldest(&mut self, now: Option<i64>, counter: &mut u64) {
+    /// Remove the version that was replaced first.
+    fn remove_oldest(&mut self) {
         let first = self.queue.range(..).next().map(|(order, _)| order);
         let Some((key, place, _)) = first.and_then(|order| self.queue.remove(&order)) else {
             return;
@@ -223,19 +219,15 @@ impl Versions {
             let later = (place.0, place.1.saturating_add(1))..=(place.0, i64::MAX);
             let next = self.earlier.range(later).next();
             let until = next.map_or(row.since, |((_, since), _)| since);
-            if let Some(now) = now.filter(|now| *now < until) {
-                *counter += 1;
-                return self.queue.insert(*counter, (key, place, now));
-            }
             row.floor = row.floor.max(until);
         }
         self.earlier.remove(&place);
     }
 
     /// Remove a part of the earlier versions. Returns false if there are none.
-    pub(super) fn shed(&mut self, counter: &mut u64) -> bool {
+    pub(super) fn shed(&mut self) -> bool {
         let count = self.queue.len().div_ceil(4);
-        (0..count).for_each(|_| self.remove_oldest(None, counter));
+        (0..count).for_each(|_| self.remove_oldest());
         count > 0
     }
 

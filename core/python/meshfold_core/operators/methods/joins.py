@@ -212,8 +212,8 @@ class JoinMethods[T, End = Any](PipelineBase[T, End]):
         :param expire: the state TTL in event time; see `scan`
         :param versioned: False always uses the value that arrived last, and taints results
             DET_EXTERNAL_LOOKUP, because a replay may find another one
-        :param versions_max: the maximum number of replaced versions of all keys. Each is kept for eight days
-            at most. A value whose version is gone is dropped, and counted as `late`
+        :param versions_max: the maximum number of replaced versions of all keys. Beyond that, the oldest
+            are removed. A value whose version is gone is dropped, and counted as `late`
         :raises WiringError: for a limit that does not apply; when the pipeline is installed, if `missing` and
             `wait` contradict each other
         """

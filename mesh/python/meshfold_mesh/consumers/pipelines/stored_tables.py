@@ -1,7 +1,11 @@
-"""Reads all stored versions of a task's tables before a rewind replays its events.
+"""Reads all stored versions of a task's tables before a rewind or a new task replays its events.
 
 So a version applies to the events of its time, even if it was stored after them.
 """
+
+import asyncio
+import contextlib
+from typing import Final
 
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.batch_decoder import BatchDecoder
@@ -13,6 +17,9 @@ from meshfold_native import preload_table
 
 __all__ = ("StoredTables",)
 
+#: Seconds after which a task that works offline checks whether its node is online.
+POLL_S: Final = 1.0
+
 
 class StoredTables:
     """The tables of one run. They are not saved, so a run that continues a rewind reads them again.
@@ -23,9 +30,10 @@ class StoredTables:
     def __init__(self, context: RunContext, graph: TaskGraph, *, reads_outboxes: bool) -> None:
         self._graph = graph.graph
         self._log = log = context.log
-        tables = [
-            r for r in graph.spec.inputs if graph.rewind is not None and preload_table(graph.graph, r, [])
-        ]
+        is_replay = graph.rewind is not None or not graph.head.has_offset
+        tables = [r for r in graph.spec.inputs if is_replay and preload_table(graph.graph, r, [])]
+        #: Whether the task must not wait for the broker. It then reports the versions that come late.
+        self._works_offline = graph.rewind is None and bool(reads_outboxes or graph.spec.live_inputs)
         self._routes = RouteFinder(tables)
         self._decoder = BatchDecoder(
             log, tables, context.diagnostics.refusals, cache_values=False, needs_order=False
@@ -43,7 +51,10 @@ class StoredTables:
     async def load_next(self) -> None:
         """Load one batch. It is safe to cancel, and raises the errors of `TaskInputs.next`."""
         assert self._reader is not None
-        batch = self._batch = self._batch or await self._reader.poll()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(POLL_S if self._works_offline else None):
+                self._batch = self._batch or await self._reader.poll()
+        batch = self._batch
         if batch is not None:
             until_ns = self._log.supersessions.superseded_ns(batch)
             items = (await self._decoder.decode(batch)).items
@@ -52,7 +63,8 @@ class StoredTables:
             ]
             preload_table(self._graph, self._routes.given(batch.route), events)
             self._batch = None
-        if self._reader.is_drained:
+        is_offline = batch is None and not self._log.policy_sync.hears_voters
+        if self._reader.is_drained or (is_offline and self._works_offline):
             await self.aclose()
 
     async def aclose(self) -> None:
