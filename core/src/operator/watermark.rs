@@ -6,7 +6,7 @@
 //! passes the progress on to the later stages (`passing.rs`).
 //!
 //! Origins belong to writers (`writers.rs`), whose clocks can fire timers early (`early.rs`), and whose gaps taint results
-//! (`coverage.rs`). A writer counts from before its first event (`declared.rs`).
+//! (`coverage.rs`). A writer counts from before its first event (`declared.rs`). `lagging.rs` limits the wait for a slow origin.
 //!
 //! Invariants
 //! - No clock decides what is late or final. Only the items, the progress reports and their times of storage do.
@@ -18,6 +18,7 @@ mod coverage;
 mod declared;
 mod early;
 mod keys;
+mod lagging;
 mod origins;
 mod passing;
 mod resets;

@@ -47,7 +47,7 @@ _BECAUSE: Final[dict[GapReason, str]] = {
     "clock_step": "a clock made a large step",
     "repeat": "a restore, replacement, failover or full offset may have lost or repeated events",
     "offline": "a producer was silent for longer than results wait",
-    "behind": "a producer was further behind than results wait",
+    "behind": "a producer stayed behind for longer than results wait",
     "retired": "a producer was retired",
     "rebuild": "a pipeline rebuilt its state without some of its input",
 }

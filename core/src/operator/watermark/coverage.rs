@@ -100,7 +100,7 @@ impl Watermarks {
             is_shared: self.is_shared(key),
         };
         // A key waits for its only writer, however far behind that is.
-        let has_one_writer = count == 1 && !source.is_shared;
+        let has_one_writer = count <= 1 && !source.is_shared;
         let is_of_writer = |gap: &Gap| match gap.scope {
             Scope::Writer => true,
             // See `Announcer::name_devices`.
@@ -270,7 +270,7 @@ impl Watermarks {
     }
 
     /// Return the id of the gap that this stage finds in a writer for a cause.
-    fn own_id(&self, port: usize, cause: Cause) -> u64 {
+    pub(super) fn own_id(&self, port: usize, cause: Cause) -> u64 {
         mix(mix(self.stage ^ port as u64) ^ cause as u64)
     }
 
@@ -546,23 +546,10 @@ impl Watermarks {
         self.gaps.is_merged(writer)
     }
 
-    /// Remove the gaps that no further result can overlap, and end those of origins that were behind and have ended.
-    pub(super) fn forget_passed_gaps(&mut self, out: &mut Out) {
+    /// Remove the gaps that no further result can overlap.
+    pub(super) fn forget_passed_gaps(&mut self) {
         if self.gaps.is_empty() && self.producer_gaps.is_empty() {
             return;
-        }
-        let is_own = |gap: &Gap| {
-            (0..self.clock.ports).any(|port| gap.id == self.own_id(port, Cause::Behind))
-        };
-        let behind = self.gaps.of(..).filter(|(_, gap)| is_own(gap));
-        for writer in behind.map(|(writer, _)| writer).collect::<BTreeSet<_>>() {
-            let mut origins =
-                (0..self.clock.ports).flat_map(|port| self.origins_of((port, writer)));
-            let is_behind = origins.any(|(_, known)| known.is_behind);
-            drop(origins);
-            if !is_behind {
-                self.end_gaps(writer, self.now, |gap| gap.cause == Cause::Behind, out);
-            }
         }
         let reach = self.clock.lookback.saturating_add(self.clock.grace);
         let reach = reach.saturating_add(self.clock.horizon);

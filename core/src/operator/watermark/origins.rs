@@ -1,6 +1,4 @@
 //! The origins of a stage: when each begins to count, how far it has advanced, and when it stops counting.
-//!
-//! An origin that stays far behind the most advanced one is **stale**: only keys without another writer wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +8,7 @@ use super::keys::READY;
 use super::writers::{BACKLOG, EXPECTED, UNREPORTED};
 use super::{Arrival, NOTHING, PORTS, SECOND, UNKNOWN, Watermarks};
 use crate::event::{EventId, Tag};
-use crate::gap::{Cause, Gap, OPEN};
+use crate::gap::{Cause, Gap};
 use crate::operator::Out;
 use crate::operator::ahead::Ahead;
 use crate::operator::keyed::Key;
@@ -36,14 +34,15 @@ pub(super) struct OriginTime {
     pub(super) advanced_at: i64,
     /// The one in which it last sent something.
     heard_at: i64,
-    /// For a merged origin, the one in which its stage has last named it. For a declared one, when it ends. Otherwise 0.
+    /// For a merged origin, the one in which its stage has last named it. For a declared one, when it ends. For any
+    /// other, the one since which it has advanced only far behind the others, or 0.
     pub(super) renewed_at: i64,
     /// `Origin::published` of its last item, and about the greatest age of its recent ones, ns.
     pub(super) published: i64,
     pub(super) age: Option<i64>,
     /// While its writer is paused, or a declared origin holds it: the time that it has reached.
     pub(super) paused: Option<i64>,
-    /// Whether it has advanced although it is stale.
+    /// Whether it is stale. See `lagging.rs`.
     pub(super) is_behind: bool,
     /// Its watermark in `Watermarks::slowest`, which is a lower bound. None if it does not count.
     pub(super) indexed: Option<i64>,
@@ -329,52 +328,27 @@ impl Watermarks {
         let (port, due, told) = (known.port, known.due, known.told);
         let input = &mut self.state.inputs[port];
         input.newest = input.newest.max(watermark);
-        let horizon = input.newest.saturating_sub(WAIT_MAX);
-        let is_used = input.is_used;
-        if known.indexed.is_none() {
+        let (horizon, is_used) = (input.newest.saturating_sub(WAIT_MAX), input.is_used);
+        let (is_stale, is_timed) = (known.indexed.is_none(), may_end(known.id.writer(), out));
+        if watermark < horizon || known.renewed_at != 0 {
+            self.track_lag(number, horizon);
+        }
+        if is_stale {
             self.advance_stale(number, out);
         }
-        if let Some(&(least, slowest)) = self.slowest[port].first()
-            && ((is_used && slowest == number) || least < horizon)
-        {
-            self.refresh(port);
+        if let Some(&(least, slowest)) = self.slowest[port].first() {
+            if (is_used && slowest == number) || least < horizon {
+                self.refresh(port);
+            }
+            if !is_timed && self.slowest[port].first().is_some_and(|it| it.0 < horizon) {
+                self.check_at(self.now.saturating_add(WAIT_MAX));
+            }
         }
         if due <= watermark {
             self.wake(number, watermark);
         }
         if self.lead.is_some() && told.is_some() && watermark >= self.next_told(told) {
             self.untold.push(number);
-        }
-    }
-
-    /// Let a stale origin that has advanced count again. If it is still behind, its writer has a gap.
-    #[cold]
-    fn advance_stale(&mut self, number: u64, out: &mut Out) {
-        let is_stale = self
-            .origins
-            .get(&number)
-            .is_some_and(|it| self.is_stale(it));
-        let Some(known) = self.origins.get_mut(&number) else {
-            return;
-        };
-        let writer = (known.port, known.id.writer());
-        if !is_stale {
-            known.indexed = Some(known.watermark);
-            self.slowest[known.port].insert((known.watermark, number));
-            if std::mem::take(&mut known.is_behind) {
-                // Another origin that is still behind opens it again when it advances.
-                self.fill_own_gap(writer, Cause::Behind, out);
-            }
-        } else if !known.id.is_local() {
-            known.is_behind = true;
-            // Its events for the results that are final already are late.
-            let input = self.state.inputs[writer.0];
-            let open = if input.is_used {
-                input.watermark
-            } else {
-                input.newest
-            };
-            self.add_own_gap(writer, Cause::Behind, open.saturating_add(1), OPEN, out);
         }
     }
 
@@ -430,13 +404,12 @@ impl Watermarks {
             let Some(known) = self.origins.get(&number) else {
                 return;
             };
-            let is_stale = self.is_stale(known);
             let time = if self.clock.is_exact && !self.clock.watermark {
                 self.clock.beat.floor(known.watermark)
             } else {
                 known.watermark
             };
-            if !is_stale && time <= indexed {
+            if time <= indexed {
                 // Only a declared origin can be ahead of the newest one.
                 let least = indexed.min(input.newest);
                 if input.is_used && least > input.watermark {
@@ -446,13 +419,9 @@ impl Watermarks {
                 return;
             }
             self.slowest[port].pop_first();
-            let next = (!is_stale).then_some(time);
-            self.slowest[port].extend(next.map(|time| (time, number)));
+            self.slowest[port].insert((time, number));
             if let Some(known) = self.origins.get_mut(&number) {
-                known.indexed = next;
-            }
-            if is_stale {
-                self.wake(number, NOTHING);
+                known.indexed = Some(time);
             }
         }
     }

@@ -1,8 +1,7 @@
 //! The writers of a stage: what each has stated about its origins, and when the stage stops waiting for it.
 //!
 //! A writer that has been silent for its wait, by the time of storage, is **given up**: its origins end, and it has an open
-//! gap until it returns. An origin that has not advanced for that long, although its writer was heard, is only idle. It
-//! ends without a gap.
+//! gap until it returns. `lagging.rs` has the origins of a writer that is heard.
 
 use serde::{Deserialize, Serialize};
 
@@ -358,12 +357,16 @@ impl Watermarks {
         }
     }
 
+    /// Whether a writer is known, and has not stated that it has stopped.
+    pub(super) fn is_running(&self, writer: Writer) -> bool {
+        self.writers.get(&writer).is_some_and(|it| !it.has_stopped)
+    }
+
     /// Return the time from which a writer may have events that have not arrived. None if it has none.
     pub(super) fn unproven_since(&self, writer: Writer) -> Option<i64> {
-        let is_running = self.writers.get(&writer).is_some_and(|it| !it.has_stopped);
         let counts =
             (self.origins_of(writer)).any(|(_, it)| it.indexed.is_some() && !it.is_declared());
-        (is_running && counts).then(|| self.after_watermark(writer))
+        (self.is_running(writer) && counts).then(|| self.after_watermark(writer))
     }
 
     /// Forget the writers in `WriterId::range`, and end their origins.
@@ -376,7 +379,7 @@ impl Watermarks {
     }
 
     /// Return for how long a writer is waited for, when it was last heard, and whether earlier events are still to come.
-    fn standing(&self, (port, writer): Writer, now: i64) -> (i64, i64, bool) {
+    pub(super) fn standing(&self, (port, writer): Writer, now: i64) -> (i64, i64, bool) {
         if writer.is_local() || writer.producer == STORE {
             return (self.state.wait_max, now, writer.producer == STORE);
         }
@@ -395,25 +398,7 @@ impl Watermarks {
         (base.wait.0.max(WAIT_MAX), heard_at, is_pending)
     }
 
-    /// Whether an origin is so far behind the most advanced one that shared keys no longer wait for it.
-    #[inline]
-    pub(super) fn is_stale(&self, known: &OriginTime) -> bool {
-        let newest = self.state.inputs[known.port].newest;
-        if known.watermark >= newest.saturating_sub(WAIT_MAX) || known.watermark == UNKNOWN {
-            return false;
-        }
-        let (wait, heard_at, is_pending) = self.standing((known.port, known.id.writer()), self.now);
-        let until = if known.id.is_local() {
-            newest
-        } else {
-            newest.min(heard_at)
-        };
-        !(is_pending || known.is_merged() || known.id == OriginId::default())
-            && known.watermark < until.saturating_sub(known.idle_max(wait))
-            && (known.paused.is_none() || self.holder_of(known).is_none())
-    }
-
-    /// Give up the writers that have been silent for too long, and end the idle origins of the others.
+    /// Give up the writers that have been silent for too long, and stop waiting for the slow origins of the others.
     #[inline]
     pub(super) fn expire(&mut self, out: &mut Out) {
         if self.now >= self.state.expires_at {
@@ -424,14 +409,21 @@ impl Watermarks {
     #[cold]
     fn expire_all(&mut self, out: &mut Out) {
         let (now, mut next) = (self.now, NOTHING);
-        let (mut idle, mut silent) = (Vec::new(), Vec::new());
+        let (mut idle, mut silent, mut stale) = (Vec::new(), Vec::new(), Vec::new());
         let all = self.writers.range(..).map(|(writer, _)| writer);
-        for writer in all.filter(|(_, id)| may_end(*id, out)).collect::<Vec<_>>() {
+        for writer in all.collect::<Vec<_>>() {
             let (wait, heard_at, is_pending) = self.standing(writer, now);
+            let mut silent_from = heard_at;
+            if !self.is_running(writer) {
+                // No gap marks its results, so they wait in full. It may run only once for each window.
+                let origins = self.origins_of(writer).filter(|(_, it)| !it.is_declared());
+                let held = origins.map(|(_, known)| self.holds_back_from(known));
+                silent_from = held.fold(heard_at, i64::max);
+            }
             // An earlier stage gets a day longer, so that it can close the windows of a writer that it has given up.
             let is_relayed = self.origins_of(writer).any(|(_, known)| known.is_relayed());
             let ends_at =
-                (heard_at.saturating_add(wait)).saturating_add(i64::from(is_relayed) * DAY);
+                (silent_from.saturating_add(wait)).saturating_add(i64::from(is_relayed) * DAY);
             if ends_at <= now {
                 silent.push(writer);
                 continue;
@@ -439,6 +431,9 @@ impl Watermarks {
             let mut has_idle = false;
             next = next.min(ends_at);
             for (number, known) in self.origins_of(writer) {
+                if !may_end(writer.1, out) && !self.is_far_behind(known) {
+                    continue;
+                }
                 if known.is_declared() {
                     if known.renewed_at <= now {
                         idle.push(number);
@@ -447,8 +442,12 @@ impl Watermarks {
                     }
                     continue;
                 }
-                match (known.advanced_at.max(known.renewed_at)).saturating_add(known.idle_max(wait))
-                {
+                match Self::stale_at(known, wait) {
+                    at if at > now => next = next.min(at),
+                    _ if self.is_far_behind(known) => stale.push(number),
+                    _ => next = next.min(now.saturating_add(DAY)),
+                }
+                match (self.holds_back_from(known)).saturating_add(known.idle_max(wait)) {
                     at if at > now => next = next.min(at),
                     at if at <= heard_at && !is_pending => idle.push(number),
                     _ => has_idle = true,
@@ -461,6 +460,9 @@ impl Watermarks {
             }
         }
         self.state.expires_at = next;
+        for number in stale {
+            self.make_stale(number, out);
+        }
         for writer in &silent {
             if let Some(since) = self.unproven_since(*writer) {
                 self.add_own_gap(*writer, Cause::Offline, since, OPEN, out);
@@ -477,8 +479,9 @@ impl Watermarks {
                 (known.backlog, known.is_paused) = (None, false);
             }
         }
-        self.forget_passed_gaps(out);
+        self.forget_passed_gaps();
         self.end(&idle);
+        self.end_lag_gaps(out);
         self.renew_merged(out);
         self.renew_held(out);
     }

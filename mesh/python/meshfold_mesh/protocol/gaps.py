@@ -38,7 +38,7 @@ _CAUSES: Final = {
     "clock_step": "the clock of a producer made a large step",
     "repeat": "a restore, replacement, failover or full offset may have lost or repeated events",
     "offline": "a producer was silent for longer than results wait",
-    "behind": "the event times of a producer were further behind than results wait",
+    "behind": "the event times of a producer stayed behind for longer than results wait",
     "retired": "a producer was retired, and may have had events left to send",
     "kept": "a rewind could not correct results, because some of their input has expired",
     "predecessor": "events came late for results of the node that it has replaced, which no rewind corrects",
