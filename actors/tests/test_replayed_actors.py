@@ -78,14 +78,38 @@ def test_the_last_window_passes_an_actor_before_the_next_window_closes(run: str)
 @pytest.mark.parametrize("run", MODES)
 def test_the_timers_of_an_actor_fire_at_their_own_times(run: str) -> None:
     outputs = recording(20).through(lambda graph: graph.connect(RAW, install(graph, Alarm(), run=run)))
-    assert [event.time for event in outputs[RESULTS]] == [n * SECOND + SECOND // 2 for n in range(19)]
+    *times, at_the_end = (event.time for event in outputs[RESULTS])
+    assert (times, at_the_end) == ([n * SECOND + SECOND // 2 for n in range(19)], 19 * SECOND)
 
 
-def test_what_delay_and_collect_hold_at_the_end_reaches_the_last_window() -> None:
+class Total(Double):
+    """Emits the sum of its samples when it drains."""
+
+    total = 0
+
+    def run(self, tick: Tick[None]) -> None:
+        self.total += tick[self.sample]
+        tick.done()
+
+    def on_drain(self, tick: Tick[None]) -> None:
+        tick.emit(self.out, self.total)
+
+
+@pytest.mark.parametrize("run", MODES)
+def test_what_an_actor_emits_when_it_drains_reaches_the_last_window(run: str) -> None:
+    def build(graph: mf.Graph) -> None:
+        graph.connect(RAW, install(graph, Total(), run=run))
+        graph.pipe(RESULTS).tumbling_window("1h", aggregate=mf.sum_()).into(TOTALS)
+
+    assert recording(20).through(build)[TOTALS].values == [sum(range(20))]
+
+
+@pytest.mark.parametrize("delay", [{"seconds": 5}, {"seconds": 100, "capacity": 3}])
+def test_what_delay_and_collect_hold_at_the_end_reaches_the_last_window(delay: dict[str, int]) -> None:
     def build(graph: mf.Graph) -> None:
         net = Network(graph, "net")
         net.add("double", Double(), run="inline")
-        net.add("delay", template("delay", seconds=5))
+        net.add("delay", template("delay", **delay))
         net.add("collect", template("collect", count=7))
         net.connect("double.out", "delay.in")
         net.connect("delay.out", "collect.in")

@@ -515,6 +515,8 @@ impl Stage {
             self.keying.get(port).inspect(|keying| keying.adjust(gap));
             if let Run::Native(operator) = &mut self.run
                 && let Some(gaps) = operator.state_gaps(port)
+                // Only a consumer can accept a loss. Elsewhere, one lost frame would taint a state for ever.
+                && (gap.cause != Cause::Lost || out.is_durable())
             {
                 gaps.add(progress.origin.writer(), gap);
             }

@@ -313,6 +313,42 @@ def test_an_idle_key_is_named_with_its_age_and_ends_without_a_gap() -> None:
     assert (consumer.results, consumer.causes) == ([("all", 1)] * 9, [])
 
 
+#: Ways to a total for 40 days. The first begins at `START`.
+LONG_TOTALS: dict[str, Build] = {
+    "direct": lambda pipe: totals(pipe, "40d"),
+    "roll-up": lambda pipe: totals(sums(pipe, "40d"), "40d"),
+}
+
+
+@pytest.mark.parametrize("stages", LONG_TOTALS)
+@pytest.mark.parametrize("meanwhile", ["nothing", "running", "stopped"])
+def test_a_total_waits_for_a_meter_that_uploads_its_backlog_seconds_later(
+    stages: str, meanwhile: str
+) -> None:
+    consumer = Consumer(LONG_TOTALS[stages])
+    for meter in "ab":
+        consumer.publish(meter, 41 * DAY if meanwhile == "nothing" else 0, time=0)
+        if meanwhile == "stopped":
+            consumer.report(meter, 1, Report().stopped())
+    for day in range(1, 41 if meanwhile == "running" else 0):
+        for meter in "ab":
+            consumer.clock(meter, day * DAY, None)
+    for at, meter in enumerate("ab", 41 * DAY):
+        for day in range(1, 41):
+            consumer.publish(meter, at, time=day * DAY)
+    assert (consumer.results, consumer.causes) == ([("all", 80)], [])
+
+
+def test_an_origin_that_stays_far_behind_holds_totals_back_for_eight_days_and_then_taints_them() -> None:
+    consumer = Consumer(totals)
+    for day in range(11):
+        consumer.publish("right", day * DAY, time=day * DAY)
+        consumer.publish("wrong", day * DAY, time=(day - 1000) * DAY)
+        assert bool(consumer.results) == (day >= 8)
+    assert consumer.results[-10:] == [("all", 1, "partial")] * 10
+    assert "behind" in consumer.causes
+
+
 @pytest.mark.parametrize(
     ("statement", "expected"),
     [
@@ -373,7 +409,24 @@ def test_a_roll_up_is_tainted_where_a_whole_window_is_missing() -> None:
     for at in (0, 40, 60, 120):
         consumer.publish("a", at)
         consumer.publish("b", at)
-    assert consumer.results == [("a", 2, "partial"), ("b", 2), ("a", 1), ("b", 1)]
+    assert consumer.results == [("a", 2, "partial"), ("b", 2, "partial"), ("a", 1), ("b", 1)]
+
+
+@pytest.mark.parametrize(("route", "taints"), [(IN, ("partial",)), (TABLE, ())])
+@pytest.mark.parametrize("stage", ["window", "scan"])
+def test_lost_events_taint_the_keys_that_other_writers_have_on_their_route(
+    stage: str, route: mf.Route[int], taints: tuple[str, ...]
+) -> None:
+    def build(pipe: mf.Pipeline[int, Any]) -> mf.Pipeline[Any, Any]:
+        both = pipe.union(TABLE)
+        return sums(both) if stage == "window" else both.scan(mf.sum_()).map(int)
+
+    consumer = Consumer(build)
+    consumer.publish("till-1", 0, key="coffee", r=route)
+    consumer.report("till-1", 1, lost(1, 2), route)
+    for at in (3, 10):
+        consumer.publish("till-2", at, 10, key="tea")
+    assert next(result for result in consumer.results if result[0] == "tea") == ("tea", 10, *taints)
 
 
 def test_a_filter_does_not_lose_the_taint_of_a_result_that_it_drops() -> None:

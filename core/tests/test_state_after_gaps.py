@@ -7,7 +7,7 @@ import pytest
 import meshfold as mf
 from core.tests.test_gaps import DAY, IN, START, TABLE, Build, Consumer, S, lost, ring, sums
 from meshfold.core import KeyState, event_time
-from meshfold_native import accept_gaps
+from meshfold_native import Gap, Report, accept_gaps
 
 PAIR = mf.value[0] + 10 * mf.value[1]
 STAGES: dict[str, Build] = {
@@ -58,15 +58,18 @@ def test_a_hysteresis_is_complete_again_after_a_value_outside_its_limits() -> No
     assert consumer.results == [("a", 0), ("a", 1, "partial"), ("a", 0)]
 
 
-def test_a_join_is_tainted_only_for_its_key_and_until_the_next_value() -> None:
+@pytest.mark.parametrize(("cause", "of_other_key"), [("source", ()), ("lost", ("partial",))])
+def test_a_join_is_tainted_for_the_keys_of_a_gap_until_their_next_value(
+    cause: str, of_other_key: tuple[str, ...]
+) -> None:
     consumer = Consumer(STAGES["join_latest"])
     for writer in "ab":
         consumer.publish(writer, 0, r=TABLE)
-    consumer.report("a", 1, lost(1, 1), TABLE)
+    consumer.report("a", 1, Report().gap(Gap(cause, START + S, START + S)), TABLE)
     for writer in "ab":
         consumer.publish(writer, 2)
     consumer.publish("a", 3, 2, r=TABLE)
-    assert consumer.results == [("a", 11, "partial"), ("b", 11), ("a", 21)]
+    assert consumer.results == [("a", 11, "partial"), ("b", 11, *of_other_key), ("a", 21)]
 
 
 def test_a_throttle_is_complete_again_after_a_pause() -> None:

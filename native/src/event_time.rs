@@ -164,6 +164,22 @@ pub(crate) fn push_rebuild_gap(
     })
 }
 
+/// Tell the readers of a live route that a producer's events before the number `seq` have not all arrived.
+#[pyfunction]
+pub(crate) fn push_live_loss(
+    graph: &GraphBase,
+    r: &Bound<'_, RouteBase>,
+    producer: Tag,
+    route_tag: Tag,
+    seq: u64,
+) -> PyResult<()> {
+    let route = graph.index(r.py(), r)?;
+    let writer = OriginId::remote(route_tag, producer, 0).writer();
+    act(r.py(), graph, |engine| {
+        engine.push_live_loss(route, writer.with_source(ANY_SOURCE), seq);
+    })
+}
+
 /// Set `Announcer::rebuilt_since`.
 #[pyfunction]
 pub(crate) fn set_rebuilt_since(graph: &GraphBase, number: u32, since_ns: Option<i64>) {
@@ -325,6 +341,9 @@ pub(crate) fn producer_faults(graph: &GraphBase, since_ns: i64) -> Vec<(Tag, Tag
         .collect()
 }
 
+/// How often `end_input` empties a template that others wait for. In a cycle, it may never be empty.
+const END_ROUNDS_MAX: usize = 1 << 20;
+
 /// Tell each stage that its input has ended, after the stages before it have emitted what they held. `wait` returns
 /// when the actors have processed that.
 #[pyfunction]
@@ -336,8 +355,15 @@ pub(crate) fn end_input(
     let stages = graph.between_turns(py, || Ok(graph.state().engine.stages_from_upstream()))?;
     wait.call0()?;
     for (id, stage) in stages {
-        act(py, graph, |engine| engine.end_input(id, stage))?;
-        wait.call0()?;
+        let results = || Ok(graph.state().engine.results_before_room(id, stage));
+        for _ in 0..END_ROUNDS_MAX {
+            let before = graph.between_turns(py, results)?;
+            act(py, graph, |engine| engine.end_input(id, stage))?;
+            wait.call0()?;
+            if before.is_none() || graph.between_turns(py, results)? == before {
+                break;
+            }
+        }
     }
     Ok(())
 }

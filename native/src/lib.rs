@@ -104,9 +104,9 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::event_time::{
         accept_gaps, end_input, end_report, events_report, install_announcer, limit_report,
-        preload_table, producer_faults, progress_interval, push_progress, push_rebuild_gap,
-        set_batch_origins, set_rebuilt_since, set_replay_time, set_storage_time, shed_state,
-        take_gaps, take_given_times, take_progress, waiting_origins, wants_progress,
+        preload_table, producer_faults, progress_interval, push_live_loss, push_progress,
+        push_rebuild_gap, set_batch_origins, set_rebuilt_since, set_replay_time, set_storage_time,
+        shed_state, take_gaps, take_given_times, take_progress, waiting_origins, wants_progress,
     };
     #[pymodule_export]
     use crate::reports::{Gap, Report, event_gap, has_stopped, replayed_since, report_gaps};

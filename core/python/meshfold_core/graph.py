@@ -196,7 +196,8 @@ class Graph(Kernel):
         """Signal the end of the input, for example after the last event of a history or a test.
 
         Open windows and event-time timers fire, and values that are waiting for time to pass are emitted.
-        So are those in the templates `delay` and `collect`, but no timer of another actor fires.
+        So are those in the templates `delay` and `collect`. A Python actor with inputs gets `on_timer` once
+        if its timer is set, and then `on_drain`.
         These results flow through all downstream operators before those finish in turn. Interval joins
         discard their buffered values, while the state of `scan` and `process` is kept. Event time restarts
         with the next event, which may reopen a window that has already fired. The call waits for the actors

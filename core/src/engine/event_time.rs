@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use super::turn::{Arriving, Load, Work};
 use super::{Engine, Kind};
 use crate::event::{Event, EventId};
-use crate::gap::{Cause, Gap};
+use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope};
 use crate::node::{Hop, Sink};
 use crate::operator::progress_tracker::Mark;
 use crate::operator::watermark::{Beat, Waiting};
@@ -267,6 +267,27 @@ impl Engine {
         }
     }
 
+    /// Tell the readers of a live route that events of a producer are lost, from its last event up to its next one.
+    ///
+    /// * `id`: tells the gap from the others of that producer
+    pub fn push_live_loss(&mut self, route: usize, all: WriterId, id: u64) {
+        let gap = Gap {
+            id,
+            root: all.producer,
+            ..Gap::new(Cause::Lost, Scope::Writer, AT_WATERMARK, AT_NEXT_EVENT)
+        };
+        if self.out.is_durable() {
+            self.out.found(all, &gap);
+        }
+        let progress = Progress {
+            origin: all.origin(0),
+            epoch: 0,
+            news: News::Gap(gap),
+        };
+        self.settle_leads();
+        self.line_up_progress(route, &progress);
+    }
+
     /// Return the gaps that have entered the graph or were found in it since the last call.
     pub fn take_gaps(&mut self) -> Vec<(WriterId, Gap)> {
         std::mem::take(&mut self.out.gaps)
@@ -440,6 +461,14 @@ impl Engine {
     pub fn end_input(&mut self, id: u32, stage: usize) {
         let now = self.clock;
         self.act_on(id, stage, |operator, out| operator.on_end(now, out));
+    }
+
+    /// If events may be waiting for room in a template, so that its input has not ended yet: the number of its results.
+    pub fn results_before_room(&mut self, id: u32, stage: usize) -> Option<u64> {
+        let node = self.nodes.get_mut(&id)?;
+        let operator = node.operator(stage)?;
+        let has_window = operator.inbox().is_none() && operator.window(0).is_some();
+        (has_window && self.held.has_any_results()).then_some(node.emitted)
     }
 
     /// Have the stage on event time with the largest state give up a part of it. Returns false if none can.

@@ -30,6 +30,10 @@ pub(super) struct Held {
 }
 
 impl Held {
+    pub(super) fn has_any_results(&self) -> bool {
+        self.count > 0
+    }
+
     /// Whether results wait for credit on a route.
     pub(super) fn has_results(&self, route: usize) -> bool {
         self.results

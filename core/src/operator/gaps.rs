@@ -13,7 +13,7 @@ use super::sorted::Sorted;
 use super::{BuildError, Extent, Rewrite, Table, load, save};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
-use crate::gap::{Gap, Scope, hash};
+use crate::gap::{Cause, Gap, Scope, hash};
 use crate::key;
 use crate::origin::{ANY_SOURCE, WriterId};
 
@@ -69,6 +69,18 @@ pub(super) fn bucket_of(gap: &Gap) -> u64 {
         Scope::Device(device) => of_device(device),
         Scope::All => ALL,
     }
+}
+
+/// Whether the events in a gap of `writer` may have had the keys of `other`, which no event of it has had so far.
+///
+/// A source cannot take the keys of another, and the gap of a pipeline's input says nothing of its other inputs.
+pub(super) fn may_have_keys_of(gap: &Gap, writer: WriterId, other: WriterId) -> bool {
+    gap.scope == Scope::Writer
+        && matches!(gap.cause, Cause::Lost | Cause::Retired | Cause::DeadLetter)
+        && gap.root == writer.producer
+        && writer.route == other.route
+        && writer.producer != other.producer
+        && !other.is_local()
 }
 
 /// Merge the older half of the gaps, by scope if that makes enough room. Open gaps come last, so they can still be filled.
@@ -241,6 +253,21 @@ impl Gaps {
                 let gaps = self.rows.get(&writer).into_iter().flatten();
                 gaps.filter(move |(_, gap)| bucket_of(gap) == bucket)
             })
+            .chain(self.of_other_producers(source))
+    }
+
+    /// Iterate over the gaps of the other producers on the routes of a key, whose lost events may have had that key.
+    fn of_other_producers(&self, source: Source<'_>) -> impl Iterator<Item = &(u64, Gap)> {
+        let writers = source.writers.iter().take_while(move |_| !source.is_shared);
+        writers.flat_map(move |own| {
+            let [.., of_route] = own.covering();
+            let (first, last) = of_route.range().into_inner();
+            let others = self.index.range((SHARED, first)..=(SHARED, last));
+            others.flat_map(move |(_, other)| {
+                let gaps = self.rows.get(other).into_iter().flatten();
+                gaps.filter(move |(_, gap)| may_have_keys_of(gap, *other, *own))
+            })
+        })
     }
 
     fn index(&mut self) {

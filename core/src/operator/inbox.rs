@@ -624,6 +624,16 @@ impl Operator for Inbox {
         }
     }
 
+    fn on_end(&mut self, now: i64, out: &mut Out) {
+        // An actor without inputs has no events that its timer could be waiting to emit.
+        if self.phase == Phase::Running && !self.stopped && self.tick.is_some() {
+            if self.state.timer.take().is_some() {
+                self.signal(Cause::Timer, now, out);
+            }
+            self.signal(Cause::Drain, now, out);
+        }
+    }
+
     fn resume(&mut self, now: i64) {
         let State { ticks, timer, .. } = &mut self.state;
         let pauses = ticks.iter_mut().filter_map(|entry| entry.pause.as_mut());

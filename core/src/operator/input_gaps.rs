@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::gap_effect::GapEffect;
+use super::gaps::may_have_keys_of;
 use super::watermark::SECOND;
 use super::{BuildError, Item, Operator, Out, Record, load, save};
 use crate::gap::{AT_NEXT_EVENT, Cause, Gap, Scope, TIMES};
@@ -33,7 +34,11 @@ struct Row {
 impl Row {
     /// Whether the missing events may apply to a key. `known` is an item of the same input for that key.
     fn has_key(&self, key: &FullKey, known: Option<&Record>) -> bool {
-        let is_writer = |id: OriginId| id.is_local() || self.writer.range().contains(&id.writer());
+        let is_writer = |id: OriginId| {
+            id.is_local()
+                || self.writer.range().contains(&id.writer())
+                || may_have_keys_of(&self.gap, self.writer, id.writer())
+        };
         match &self.gap.scope {
             Scope::All => true,
             Scope::Key(own) => key::covering(key).any(|wider| wider == *own),

@@ -116,13 +116,15 @@ def gaps(plan: Plan) -> Iterator[Span]:
                 step.who, _proven_s(plan, step.who, step.at_s), plan.outage(step.who)[1] + plan.slack_s
             )
         elif step.what in ("lose", "retire", "replace", "restore"):
+            # On a shared route, the lost readings may have had any key.
+            owner = step.who if plan.layout == "fleet" else None
             images = (own.at_s for own in plan.frame if isinstance(own, Fault) and own.what == "image")
             since_s = _proven_s(plan, step.who, next(images, step.at_s))
             if step.what in ("replace", "restore") and any(stage.kind == "lookup" for stage in plan.stages):
                 # The device may also have lost versions of its table, whose age is unbounded.
-                yield Span(step.who, 0, inf)
+                yield Span(owner, 0, inf)
             until_s = max([step.at_s, *(reading.at_s for reading in most_lost(plan))]) + plan.slack_s
-            yield Span(None if plan.layout == "source" else step.who, since_s, until_s)
+            yield Span(owner, since_s, until_s)
 
 
 def planned_gaps(output: Output, *, has_state: bool = True) -> list[Span]:

@@ -30,7 +30,7 @@ EXPECTED_FAILURES: dict[tuple[Option, ...], set[int]] = {
         # Nor does one that a timer has not waited for.
         *(28, 29, 77_130, 77_222, 500_349, 500_586, 820_403),
         # A device has lost readings of which no reader knows.
-        *(103, 500_388, 4_200_347),
+        *(103, 4_200_347),
     },
     ("rewinds",): {14, 32, 39, 500_388, 600_929, 601_163, 930_324, 4_200_215, 4_200_437},
 }

@@ -173,7 +173,9 @@ class History[T]:
         """Replay the events through operators, and return the history of each output route.
 
         The graph's clock follows the publish time of each event, so timers fire without real waiting. All
-        windows close at the end. The clock advances only when all actors are idle, so their execution mode
+        windows close and all actors drain at the end, as in `Graph.finish`.
+
+        The clock advances only when all actors are idle, so their execution mode
         does not change the results. On routes with `retention`, stages such as `debounce` and `lookup_join`
         use event time, as they do in a consumer. Stages that hold a value leave out the `gaps` that were not
         measured.

@@ -346,6 +346,7 @@ class IncomingBridge(Subscriber):
             # No further tally may arrive, so count again later.
             self._recounts[producer] = self._scope.call_later(RECOUNT_S, partial(self._count_lost, producer))
         if last_seq > 0 and (lost := self.inlet.expect(*producer, last_seq)):
+            self._feeder.mark_loss(producer, last_seq + 1)
             self._catch_up.lost(producer, last_seq - lost)
 
     def _fail(self, error: BaseException) -> None:

@@ -8,8 +8,9 @@ which reports subtract from the lost events. Event 8 has overtaken its frame, an
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import DecodeError, SchemaMismatch, TaintExceeded, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.links.inlet import Inlet, InletReceipt
@@ -23,10 +24,12 @@ from meshfold_mesh.live.accounts import LiveAccounts
 from meshfold_mesh.live.catch_up import Producer
 from meshfold_mesh.live.retained_client import RetainedEvent, RetainedValues
 from meshfold_mesh.member.refusals import Refusals
-from meshfold_native import wall_ns
+from meshfold_native import push_live_loss, wall_ns
 from meshfold_security import Opened
 
 __all__ = ("InletFeeder",)
+
+PRODUCERS_MAX: Final = 1024
 
 
 class InletFeeder:
@@ -54,6 +57,12 @@ class InletFeeder:
         self._reject = refusals.reject
         self._with_payloads = with_payloads
         self.intake = Intake(route, refusals)
+        #: A cache of the numbers that the inlet expects.
+        self._next_seqs = BoundedDict[Producer, int](PRODUCERS_MAX)
+
+    def mark_loss(self, producer: Producer, next_seq: int) -> None:
+        """Taint the windows that lack the events of a producer before this number."""
+        push_live_loss(self._graph, self._route, producer.tag, self._route.addr.tag, next_seq)
 
     def push(self, opened: Opened, taints: Sequence[Taint]) -> InletReceipt | None:
         """Push a batch of events into the graph. Return None if the batch is rejected.
@@ -73,13 +82,18 @@ class InletFeeder:
             meta=opened.meta,
             payload=opened.payload,
         )
+        producer = Producer(batch.producer, batch.incarnation)
+        if (
+            batch.first_seq != self._next_seqs.get(producer)
+            and 0 < self._inlet.last_seq(*producer) < batch.first_seq - 1
+        ):
+            self.mark_loss(producer, batch.first_seq)
         try:
             taken = self.intake.push(self._inlet, batch, taints)
         except DecodeError:
             self._reject("batch", self._route.text)
         except SchemaMismatch:
             self._reject("schema", self._route.text)
-            producer = Producer(batch.producer, batch.incarnation)
             self._accounts.unreadable(producer, batch.first_seq, batch.last_seq)
             raise
         except WouldBlock, TaintExceeded:
@@ -87,6 +101,7 @@ class InletFeeder:
             # The events count as lost once a later frame or tally shows the gap in the sender's numbers.
             self._reject("limit", self._route.text)
         else:
+            self._next_seqs[producer] = batch.first_seq + batch.count
             self._accounts.frames += 1
             self._clock.witness(header.hlc)
             newest = self._graph.latest(self._route)

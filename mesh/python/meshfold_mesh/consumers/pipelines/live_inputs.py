@@ -6,11 +6,12 @@ latest values again.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import TransportTimeout
 from meshfold_core.graph import Graph
@@ -18,10 +19,11 @@ from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time, publish_read_time
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
-from meshfold_native import clear_recomputed
+from meshfold_native import clear_recomputed, producers, push_live_loss
 
 __all__ = ("LiveInputs", "subscribe")
 
@@ -29,6 +31,8 @@ __all__ = ("LiveInputs", "subscribe")
 STREAM_EVENTS_MAX: Final = 65_536
 #: Events that are taken from the streams in advance.
 AHEAD_MAX: Final = 1024
+#: Producers of a live input whose lost events are noticed.
+PRODUCERS_MAX: Final = 65_536
 #: Seconds that a run waits for the latest values before it reads its other inputs.
 LOAD_S: Final = 5.0
 REPLAY_LOAD_S: Final = 45.0
@@ -41,6 +45,17 @@ def subscribe(graph: Graph, routes: Iterable[Route[Any]]) -> list[EventStream[An
         for route in routes
         if not route.latest and not is_read_time(route)
     ]
+
+
+def _attach_seq(graph: Graph, event: Event[Any]) -> int:
+    """Return the number from which a graph has followed the producer of an event.
+
+    Before that, it gets only the latest value of each key.
+    """
+    own = event.producer, event.incarnation
+    return next(
+        (row.first for row in producers(graph, event.route) if (row.producer, row.incarnation) == own), 0
+    )
 
 
 class LiveInputs:
@@ -66,7 +81,7 @@ class LiveInputs:
         self,
         context: RunContext,
         scope: Scope,
-        routes: Iterable[Route[Any]],
+        routes: Sequence[Route[Any]],
         streams: Iterable[EventStream[Any]],
         read_until_s: Callable[[], float | None],
         *,
@@ -77,8 +92,9 @@ class LiveInputs:
         :param streams: from `subscribe`
         :raises GrantDenied: if this node may not read the latest values of a route
         """
+        finder = RouteFinder(routes)
         for stream in streams:
-            scope.spawn("reading a live input", self._collect(stream))
+            scope.spawn("reading a live input", self._collect(context.me.graph, stream, finder))
         if read_times := [route for route in routes if is_read_time(route)]:
             scope.spawn(
                 "publishing the read time", publish_read_time(partial(self._notify, read_times), read_until_s)
@@ -107,13 +123,23 @@ class LiveInputs:
         """
         self.turn = len(self.items)
 
-    async def _collect(self, stream: EventStream[Any]) -> None:
+    async def _collect(self, source: Graph, stream: EventStream[Any], routes: RouteFinder) -> None:
+        last_seqs = BoundedDict[tuple[Route[Any], bytes, bytes], int](PRODUCERS_MAX)
         while True:
             while len(self.items) >= AHEAD_MAX:
                 self._room.clear()
                 await self._room.wait()
             if (event := await anext(stream, None)) is None:
                 return
+            writer = event.route, event.producer, event.incarnation
+            last_seq = last_seqs.get(writer, event.seq)
+            last_seqs[writer] = max(last_seq, event.seq)
+            if event.seq > last_seq + 1 and event.seq > _attach_seq(source, event):
+                route = routes.given(event.route)
+                mark = partial(
+                    push_live_loss, self._graph, route, event.producer, event.route.addr.tag, event.seq
+                )
+                self._add(WorkItem([], action=mark, needs_checkpoint=False))
             # The task has had the result that a rewind repeats, and cannot replay a live route.
             if clear_recomputed([event]) is None:
                 self._add(WorkItem([event]))
