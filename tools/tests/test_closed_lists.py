@@ -73,6 +73,7 @@ def test_each_reason_is_given_and_a_test_expects_it(kind: str) -> None:
         "reflow_exports",
         "template_cases",
         "conftest",
+        "test_complete_bills",
         "test_error_advice",
         "test_publish_many",
         "relay_tap",
