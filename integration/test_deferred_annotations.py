@@ -69,7 +69,7 @@ def test_an_actor_gets_its_ports_from_its_annotations(program):
 
 async def test_a_handler_may_name_a_type_that_only_type_checkers_import(program, simulated_mesh):
     celsius = mf.route("kiln/thermal/celsius", float, retention="1d")
-    (kiln,) = await simulated_mesh.start("kiln")
+    kiln = await simulated_mesh.start("kiln")
     kiln.on(celsius, name="record")(program.record)
     await kiln.publish(celsius, 870.0)
     await simulated_mesh.until(lambda: program.events)

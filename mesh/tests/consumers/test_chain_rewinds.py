@@ -65,10 +65,10 @@ class Chain:
         #: each total that a handler has received, and whether it was recomputed
         self.handled: list[tuple[int, bool]] = []
 
-    def minutes(self, **options: Any) -> Any:
+    def minutes(self, fuel: mf.Route[int] = FUEL, **options: Any) -> Any:
         return app(
             lambda node: (
-                node.pipe(FUEL)
+                node.pipe(fuel)
                 .map(lambda litres: min(litres, self.limit))
                 .tumbling_window("1m", aggregate=mf.sum_())
                 .map(int)
@@ -228,7 +228,8 @@ async def test_no_writer_supersedes_the_results_of_another_or_its_own_without_a_
     mesh = simulated_mesh
     chain = Chain(mesh)
     await chain.start()
-    other = await mesh.start(("other", chain.minutes()))
+    # With the same input, the second pipeline would be refused.
+    other = await mesh.start(("other", chain.minutes(FUEL.of("truck"))))
     await chain.fill((0, 9), (1, 0))
     tasks = (await other.admin.query(CONSUMER_LIST, ListTasks("minutes"))).tasks
     for task in tasks:
