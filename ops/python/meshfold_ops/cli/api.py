@@ -13,18 +13,23 @@ __all__ = ("api",)
 @on_mesh
 def api(
     call: Invocation,
-    listen: Annotated[str | None, typer.Option(help="address to listen on; default: 127.0.0.1:8090")] = None,
-    cert: Annotated[str | None, typer.Option(help="TLS certificate of the server, as a PEM file")] = None,
-    key: Annotated[str | None, typer.Option(help="private key of that certificate")] = None,
+    listen: Annotated[
+        str | None, typer.Option(description="address to listen on; default: 127.0.0.1:8090")
+    ] = None,
+    cert: Annotated[
+        str | None, typer.Option(description="TLS certificate of the server, as a PEM file")
+    ] = None,
+    key: Annotated[str | None, typer.Option(description="private key of that certificate")] = None,
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="allow plain HTTP outside loopback, as behind a TLS proxy")
+        bool,
+        typer.Option("--insecure", description="allow plain HTTP outside loopback, as behind a TLS proxy"),
     ] = False,
-    pages: Annotated[str | None, typer.Option(help="directory of static files to serve at /")] = None,
+    pages: Annotated[str | None, typer.Option(description="directory of static files to serve at /")] = None,
     origin: Annotated[
-        list[str] | None, typer.Option(help="origin whose pages may use the API; can be repeated")
+        list[str] | None, typer.Option(description="origin whose pages may use the API; can be repeated")
     ] = None,
     name: Annotated[
-        str | None, typer.Option(help="node name; default: api, or the name under which it joined")
+        str | None, typer.Option(description="node name; default: api, or the name under which it joined")
     ] = None,
     health_listen: HealthListen = None,
 ) -> None:

@@ -71,9 +71,9 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
-    help="Run and operate a dataflow mesh over NATS. To try it: meshfold up --ui",
+    description="Run and operate a dataflow mesh over NATS. To try it: meshfold up --ui",
 )
-rules_app = typer.Typer(no_args_is_help=True, help="Plan, apply and export the rules of the mesh.")
+rules_app = typer.Typer(no_args_is_help=True, description="Plan, apply and export the rules of the mesh.")
 for group, commands in (
     (app, (up.up, ui.ui, status.status, why.why, members.init, completion)),
     (rules_app, (rules.plan, rules.apply, rules.export)),
@@ -151,7 +151,7 @@ def schema() -> None:
 
 @members.node_app.command()
 def monitoring(
-    file: Annotated[Literal["dashboard", "alerts"], typer.Argument(help="the file to print")],
+    file: Annotated[Literal["dashboard", "alerts"], typer.Argument(description="the file to print")],
 ) -> None:
     """Print the Grafana dashboard or the Prometheus alerting rules for the metrics of nodes.
 

@@ -45,14 +45,14 @@ def _from_file(path: Path) -> AuditTail:
 def audit(
     call: Invocation,
     node: Annotated[
-        str | None, typer.Option("--node", help="query only this node; default: all online nodes")
+        str | None, typer.Option("--node", description="query only this node; default: all online nodes")
     ] = None,
     count: Annotated[
-        int, typer.Option("--count", help="number of entries to show per node", min=1, max=COUNT_MAX)
+        int, typer.Option("--count", description="number of entries to show per node", ge=1, le=COUNT_MAX)
     ] = 200,
-    denied: Annotated[bool, typer.Option("--denied", help="show only denied actions")] = False,
+    denied: Annotated[bool, typer.Option("--denied", description="show only denied actions")] = False,
     file: Annotated[
-        Path | None, typer.Option("--file", help="read this log file instead of querying the mesh")
+        Path | None, typer.Option("--file", description="read this log file instead of querying the mesh")
     ] = None,
 ) -> None:
     """Show which actions were allowed or denied.

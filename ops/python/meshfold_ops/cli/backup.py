@@ -16,12 +16,12 @@ from meshfold_ops.cli.voter_commands import KeyFile, PolicyFile, read_policy
 
 __all__ = ("backup", "restore")
 
-File = Annotated[Path, typer.Argument(help="path of the backup file")]
+File = Annotated[Path, typer.Argument(description="path of the backup file")]
 
 
 def backup(
     file: File,
-    folder: Annotated[Path, typer.Option("--state-dir", help="state directory of a voter")],
+    folder: Annotated[Path, typer.Option("--state-dir", description="state directory of a voter")],
     as_json: AsJson = False,
 ) -> None:
     """Back up the keys and the control log of a voter to an encrypted file.
@@ -51,7 +51,9 @@ def restore(
     policy: PolicyFile = None,
     yes: Annotated[
         bool,
-        typer.Option("--yes", help="perform the restore; without this option, the backup is only verified"),
+        typer.Option(
+            "--yes", description="perform the restore; without this option, the backup is only verified"
+        ),
     ] = False,
     as_json: AsJson = False,
 ) -> None:

@@ -18,9 +18,9 @@ __all__ = ("call_function",)
 @on_mesh
 def call_function(
     call: Invocation,
-    name: Annotated[str, typer.Argument(help="call as OWNER/FAMILY/NAME")],
-    request: Annotated[str, typer.Argument(help="request as JSON")] = "null",
-    timeout: Annotated[str, typer.Option(help="deadline of the call")] = "10s",
+    name: Annotated[str, typer.Argument(description="call as OWNER/FAMILY/NAME")],
+    request: Annotated[str, typer.Argument(description="request as JSON")] = "null",
+    timeout: Annotated[str, typer.Option(description="deadline of the call")] = "10s",
 ) -> None:
     """Call a function that a node serves, and print its response as JSON.
 

@@ -23,7 +23,7 @@ def prepare() -> None:
         shells.completion_init()
 
 
-def completion(shell: Annotated[str, typer.Argument(help=", ".join(SHELLS))]) -> None:
+def completion(shell: Annotated[str, typer.Argument(description=", ".join(SHELLS))]) -> None:
     """Print the completion script for a shell.
 
     Example: source <(meshfold completion bash)

@@ -8,7 +8,7 @@ from meshfold_core.errors import ConfigError
 
 __all__ = ("Yes", "confirm")
 
-Yes = Annotated[bool, typer.Option("--yes", help="confirm the loss of events or state")]
+Yes = Annotated[bool, typer.Option("--yes", description="confirm the loss of events or state")]
 
 
 def confirm(loss: str, *, yes: bool) -> None:

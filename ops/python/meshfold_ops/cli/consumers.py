@@ -49,16 +49,20 @@ from meshfold_mesh.protocol.supersessions import Downstream, Limitation
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="Manage consumers: handlers, pipelines, sinks and queues.")
-Name = Annotated[str, typer.Argument(help="name of the consumer")]
+app = typer.Typer(
+    no_args_is_help=True, description="Manage consumers: handlers, pipelines, sinks and queues."
+)
+Name = Annotated[str, typer.Argument(description="name of the consumer")]
 OfNode = Annotated[
     str,
     typer.Option(
-        "--node", help="node of the consumer, if several nodes run one with this name and without failover"
+        "--node",
+        description="node of the consumer, if several nodes run one with this name and without failover",
     ),
 ]
 Events = Annotated[
-    list[str] | None, typer.Option("--event", help="event id of a dead letter; can be repeated; default: all")
+    list[str] | None,
+    typer.Option("--event", description="event id of a dead letter; can be repeated; default: all"),
 ]
 
 _TIME_HELP: Final = "an event time such as 2030-01-31T08:00Z, or 2h for two hours ago"
@@ -144,7 +148,7 @@ def _details(rows: list[ConsumerRow]) -> list[str]:
 @on_mesh
 def ls(
     call: Invocation,
-    node: Annotated[str, typer.Option("--node", help="list only the consumers of this node")] = "",
+    node: Annotated[str, typer.Option("--node", description="list only the consumers of this node")] = "",
 ) -> None:
     """List consumers with their lag.
 
@@ -172,7 +176,9 @@ def show(
     call: Invocation,
     name: Name,
     node: OfNode = "",
-    event: Annotated[str, typer.Option("--event", help="show only this dead letter, with its value")] = "",
+    event: Annotated[
+        str, typer.Option("--event", description="show only this dead letter, with its value")
+    ] = "",
 ) -> None:
     """Show a consumer, with its most recent dead letters and their errors.
 
@@ -446,7 +452,7 @@ def _seek(
 def skip(
     call: Invocation,
     name: Name,
-    event: Annotated[str, typer.Option("--event", help="id of the event to skip")],
+    event: Annotated[str, typer.Option("--event", description="id of the event to skip")],
     node: OfNode = "",
 ) -> None:
     """Skip one event of a handler or sink, and turn it into a dead letter.
@@ -474,7 +480,7 @@ def _event_time_ns(text: str, end: Literal["first", "now"], option: str) -> int 
 def seek(
     call: Invocation,
     name: Name,
-    to: Annotated[str, typer.Option("--to", help=f"`now`, or {_TIME_HELP}")],
+    to: Annotated[str, typer.Option("--to", description=f"`now`, or {_TIME_HELP}")],
     node: OfNode = "",
     yes: Yes = False,
 ) -> None:
@@ -498,7 +504,7 @@ def seek(
 def rewind(
     call: Invocation,
     name: Name,
-    since: Annotated[str, typer.Option("--since", help=f"`first`, or {_TIME_HELP}")] = "first",
+    since: Annotated[str, typer.Option("--since", description=f"`first`, or {_TIME_HELP}")] = "first",
     node: OfNode = "",
     yes: Yes = False,
 ) -> None:

@@ -16,9 +16,10 @@ __all__ = ("app",)
 
 
 app = typer.Typer(
-    no_args_is_help=True, help="Show leaders, and manage the keys that applications store in the control log."
+    no_args_is_help=True,
+    description="Show leaders, and manage the keys that applications store in the control log.",
 )
-Prefix = Annotated[str, typer.Argument(help="key prefix, such as app/edge/")]
+Prefix = Annotated[str, typer.Argument(description="key prefix, such as app/edge/")]
 
 
 @app.command()
@@ -59,8 +60,8 @@ def ls(call: Invocation, prefix: Prefix = "app/") -> None:
 @on_mesh
 def rm(
     call: Invocation,
-    key: Annotated[str, typer.Argument(help="key to delete, or a key prefix with --all")],
-    every: Annotated[bool, typer.Option("--all", help="delete all keys with this prefix")] = False,
+    key: Annotated[str, typer.Argument(description="key to delete, or a key prefix with --all")],
+    every: Annotated[bool, typer.Option("--all", description="delete all keys with this prefix")] = False,
 ) -> None:
     """Delete application keys from the control log.
 

@@ -57,16 +57,18 @@ class _Progress:
 @on_mesh
 def export(
     call: Invocation,
-    route: Annotated[str, typer.Argument(help="durable route; can contain placeholders")],
+    route: Annotated[str, typer.Argument(description="durable route; can contain placeholders")],
     path: Annotated[
-        Path, typer.Argument(help="output file: .parquet, .csv, .jsonl, or .arrow for History.load")
+        Path, typer.Argument(description="output file: .parquet, .csv, .jsonl, or .arrow for History.load")
     ],
-    since: Annotated[str, typer.Option("--since", help=f"`first`, or {_TIME_HELP}")] = "first",
-    until: Annotated[str | None, typer.Option("--until", help="end of the range, exclusive")] = None,
+    since: Annotated[str, typer.Option("--since", description=f"`first`, or {_TIME_HELP}")] = "first",
+    until: Annotated[str | None, typer.Option("--until", description="end of the range, exclusive")] = None,
     device: Annotated[
-        str | None, typer.Option("--device", help="export only the events of this device")
+        str | None, typer.Option("--device", description="export only the events of this device")
     ] = None,
-    key: Annotated[str | None, typer.Option("--key", help="export only the events with this key")] = None,
+    key: Annotated[
+        str | None, typer.Option("--key", description="export only the events with this key")
+    ] = None,
 ) -> None:
     """Export stored events to a file, with one column per field and one for the event id.
 

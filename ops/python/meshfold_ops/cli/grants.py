@@ -41,23 +41,29 @@ __all__ = (
 #: The maximum duration of a temporary grant: ten years.
 TEMPORARY_S_MAX = 3660 * 86_400.0
 
-app = typer.Typer(no_args_is_help=True, help="Manage capability grants.")
-RouteText = Annotated[str, typer.Argument(help="route as OWNER/FAMILY/STREAM, or its full six-token address")]
+app = typer.Typer(no_args_is_help=True, description="Manage capability grants.")
+RouteText = Annotated[
+    str, typer.Argument(description="route as OWNER/FAMILY/STREAM, or its full six-token address")
+]
 Pattern = Annotated[
     str,
     typer.Argument(
-        help="route, or a wildcard: OWNER/FAMILY/>, OWNER/> or >; with --action LEAD, the name of an election"
+        description="route, or a wildcard: OWNER/FAMILY/>, OWNER/> or >; with --action LEAD, the"
+        " name of an election"
     ),
 ]
-NodeName = Annotated[str, typer.Argument(help="name of a member")]
+NodeName = Annotated[str, typer.Argument(description="name of a member")]
 Caveats = Annotated[
     list[str] | None,
-    typer.Option("--caveat", help="restrict the grant: events/s=N, bytes/s=N, open-bytes=N or since-ms=N"),
+    typer.Option(
+        "--caveat", description="restrict the grant: events/s=N, bytes/s=N, open-bytes=N or since-ms=N"
+    ),
 ]
 Actions = Annotated[
     list[str],
     typer.Option(
-        "--action", help="action to allow, such as META_READ, PAYLOAD_OPEN, OWN or LEAD; can be repeated"
+        "--action",
+        description="action to allow, such as META_READ, PAYLOAD_OPEN, OWN or LEAD; can be repeated",
     ),
 ]
 
@@ -158,17 +164,20 @@ def issue(
     action: Annotated[
         list[str],
         typer.Option(
-            "--action", help="one verb of the rules, such as reads or calls; or actions, such as META_READ"
+            "--action",
+            description="one verb of the rules, such as reads or calls; or actions, such as META_READ",
         ),
     ],
-    for_: Annotated[str, typer.Option("--for", help="how long the grant is valid")] = "1d",
+    for_: Annotated[str, typer.Option("--for", description="how long the grant is valid")] = "1d",
     fresh: Annotated[
         bool,
-        typer.Option("--fresh", help="allow decrypting only new events, by rotating the key first"),
+        typer.Option("--fresh", description="allow decrypting only new events, by rotating the key first"),
     ] = False,
     delegate: Annotated[
         int,
-        typer.Option("--delegate", help="how many times the grant can be delegated further", min=0, max=1),
+        typer.Option(
+            "--delegate", description="how many times the grant can be delegated further", ge=0, le=1
+        ),
     ] = 0,
     caveat: Caveats = None,
 ) -> None:
@@ -285,21 +294,25 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
 @on_mesh
 def attenuate(
     call: Invocation,
-    grant_id: Annotated[str, typer.Argument(help="id or id prefix of a grant that you hold")],
+    grant_id: Annotated[str, typer.Argument(description="id or id prefix of a grant that you hold")],
     public_key: Annotated[
-        str, typer.Argument(help="public key of the recipient node in hex; see `meshfold status --json`")
+        str,
+        typer.Argument(description="public key of the recipient node in hex; see `meshfold status --json`"),
     ],
     pattern: Pattern,
     action: Actions,
     for_: Annotated[
-        str, typer.Option("--for", help="how long the new grant is valid, at most as long as the original")
+        str,
+        typer.Option("--for", description="how long the new grant is valid, at most as long as the original"),
     ] = "1d",
     caveat: Caveats = None,
     folder: Annotated[
-        Path | None, typer.Option("--state-dir", help="state directory of the node that holds the grant")
+        Path | None,
+        typer.Option("--state-dir", description="state directory of the node that holds the grant"),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option("--out", help="write the grant to this file; default: print it in hex")
+        Path | None,
+        typer.Option("--out", description="write the grant to this file; default: print it in hex"),
     ] = None,
 ) -> None:
     """Delegate a subset of a grant to another node.
@@ -337,7 +350,7 @@ def attenuate(
 @app.command()
 @on_mesh
 def show(
-    call: Invocation, grant_id: Annotated[str, typer.Argument(help="id or id prefix of the grant")]
+    call: Invocation, grant_id: Annotated[str, typer.Argument(description="id or id prefix of the grant")]
 ) -> None:
     """Show the delegation chain of a grant.
 
@@ -362,7 +375,7 @@ def show(
 @app.command()
 @on_mesh
 def revoke(
-    call: Invocation, grant_id: Annotated[str, typer.Argument(help="id or id prefix of the grant")]
+    call: Invocation, grant_id: Annotated[str, typer.Argument(description="id or id prefix of the grant")]
 ) -> None:
     """Revoke a grant.
 
@@ -382,7 +395,7 @@ def explain(
     call: Invocation,
     node_name: NodeName,
     route: RouteText,
-    action: Annotated[str, typer.Option("--action", help="action to check")] = "META_READ",
+    action: Annotated[str, typer.Option("--action", description="action to check")] = "META_READ",
 ) -> None:
     """Explain whether a member is allowed to perform an action, and why.
 

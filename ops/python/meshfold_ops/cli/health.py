@@ -46,13 +46,14 @@ def query_health(listen: str, path: str) -> dict[str, Any]:
 def health(
     listen: Annotated[
         str | None,
-        typer.Option("--health-listen", help="address of the node's health endpoint, as host:port"),
+        typer.Option("--health-listen", description="address of the node's health endpoint, as host:port"),
     ] = None,
     live: Annotated[
-        bool, typer.Option("--live", help="check liveness (the event loop responds) instead of readiness")
+        bool,
+        typer.Option("--live", description="check liveness (the event loop responds) instead of readiness"),
     ] = False,
     config: Annotated[
-        Path | None, typer.Option("--config", help="path of meshfold.toml; default: MESHFOLD_CONFIG")
+        Path | None, typer.Option("--config", description="path of meshfold.toml; default: MESHFOLD_CONFIG")
     ] = None,
     as_json: AsJson = False,
 ) -> None:

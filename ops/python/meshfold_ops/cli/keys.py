@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 __all__ = ("app", "epochs_of")
 
-app = typer.Typer(no_args_is_help=True, help="List, rotate and shred encryption keys.")
-Target = Annotated[str, typer.Argument(help="route, or a prefix of its full address that ends in >")]
+app = typer.Typer(no_args_is_help=True, description="List, rotate and shred encryption keys.")
+Target = Annotated[str, typer.Argument(description="route, or a prefix of its full address that ends in >")]
 
 
 def _text(target: str) -> str:
@@ -91,8 +91,10 @@ def rotate(call: Invocation, route: Target) -> None:
 @on_mesh
 def shred(
     call: Invocation,
-    route: Annotated[str, typer.Argument(help="a route of the table `shreddable` in the rules")],
-    epoch: Annotated[int, typer.Argument(help="epoch to erase; see `meshfold key ls`", min=0, max=65_535)],
+    route: Annotated[str, typer.Argument(description="a route of the table `shreddable` in the rules")],
+    epoch: Annotated[
+        int, typer.Argument(description="epoch to erase; see `meshfold key ls`", ge=0, le=65_535)
+    ],
 ) -> None:
     """Erase a key epoch of a shreddable route at the voters and all grantees.
 

@@ -21,9 +21,13 @@ def leader(
     call: Invocation,
     group: Annotated[
         str,
-        typer.Argument(help="`control`, the name of an election, or the name of a consumer with failover"),
+        typer.Argument(
+            description="`control`, the name of an election, or the name of a consumer with failover"
+        ),
     ],
-    step_down: Annotated[bool, typer.Option("--step-down", help="make the current leader step down")] = False,
+    step_down: Annotated[
+        bool, typer.Option("--step-down", description="make the current leader step down")
+    ] = False,
 ) -> None:
     """Show the leader of a group, with its term and fencing token.
 

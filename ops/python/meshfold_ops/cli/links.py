@@ -26,12 +26,14 @@ __all__ = ("app",)
 TOKEN_BYTES_MAX = 8192
 FIRST_NODE = "link-1"
 
-app = typer.Typer(no_args_is_help=True, help="Manage links to other sites. Links are declared in rules.toml.")
-Site = Annotated[str, typer.Argument(help="name of the other site")]
-Link = Annotated[str, typer.Argument(help="name of the link, as in [links.NAME] in the rules")]
+app = typer.Typer(
+    no_args_is_help=True, description="Manage links to other sites. Links are declared in rules.toml."
+)
+Site = Annotated[str, typer.Argument(description="name of the other site")]
+Link = Annotated[str, typer.Argument(description="name of the link, as in [links.NAME] in the rules")]
 OwnName = Annotated[
     str | None,
-    typer.Option("--as", help="name of this site at the other end; default: the name of the mesh"),
+    typer.Option("--as", description="name of this site at the other end; default: the name of the mesh"),
 ]
 
 
@@ -53,16 +55,18 @@ def _folders(call: Invocation, site: str | None) -> list[LinkFolder]:
 def invite(
     call: Invocation,
     link: Link,
-    out: Annotated[Path, typer.Option("--out", help="file to write the token to; keep it secret")],
+    out: Annotated[Path, typer.Option("--out", description="file to write the token to; keep it secret")],
     uses: Annotated[
         int,
         typer.Option(
-            "--uses", min=1, max=links.SITES_MAX, help="number of sites that can join with the token"
+            "--uses", ge=1, le=links.SITES_MAX, description="number of sites that can join with the token"
         ),
     ] = 1,
     for_: Annotated[
         str,
-        typer.Option("--for", help="how long the token is valid; the sites must connect within this time"),
+        typer.Option(
+            "--for", description="how long the token is valid; the sites must connect within this time"
+        ),
     ] = "1d",
     name: OwnName = None,
 ) -> None:
@@ -110,7 +114,9 @@ def join(
     call: Invocation,
     token_file: Annotated[
         Path,
-        typer.Option("--token-file", help="token file that `meshfold link invite` created at the other site"),
+        typer.Option(
+            "--token-file", description="token file that `meshfold link invite` created at the other site"
+        ),
     ],
     name: OwnName = None,
 ) -> None:
@@ -154,7 +160,7 @@ def run(
     call: Invocation,
     name: Annotated[
         str | None,
-        typer.Option("--name", help=f"node name, which must begin with link-; default: {FIRST_NODE}"),
+        typer.Option("--name", description=f"node name, which must begin with link-; default: {FIRST_NODE}"),
     ] = None,
     health_listen: HealthListen = None,
 ) -> None:
@@ -296,7 +302,7 @@ def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
 @on_mesh
 def verify(
     call: Invocation,
-    site: Annotated[str | None, typer.Argument(help="site to verify; default: all sites")] = None,
+    site: Annotated[str | None, typer.Argument(description="site to verify; default: all sites")] = None,
 ) -> None:
     """Compare what was published with what the receiving site can read.
 

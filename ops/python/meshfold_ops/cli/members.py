@@ -36,14 +36,16 @@ if TYPE_CHECKING:
 
 __all__ = ("init", "node_app")
 
-node_app = typer.Typer(no_args_is_help=True, help="Run a node, and manage the members of the mesh.")
+node_app = typer.Typer(no_args_is_help=True, description="Run a node, and manage the members of the mesh.")
 node_app.command("health")(health)
-Folder = Annotated[Path, typer.Option("--state-dir", help="state directory; created if it does not exist")]
+Folder = Annotated[
+    Path, typer.Option("--state-dir", description="state directory; created if it does not exist")
+]
 Server = Annotated[
     str | None,
     typer.Option(
         "--nats",
-        help="URL of the NATS server, such as nats://host:4222; it is saved in the state directory"
+        description="URL of the NATS server, such as nats://host:4222; it is saved in the state directory"
         " for later starts",
     ),
 ]
@@ -100,41 +102,46 @@ def recovery_path(chosen: Path | None, folder: Path) -> Path:
 
 
 PassphraseFile = Annotated[
-    Path | None, typer.Option("--passphrase-file", help="file with the passphrase of the root key")
+    Path | None, typer.Option("--passphrase-file", description="file with the passphrase of the root key")
 ]
 KeyFile = Annotated[
     Path | None,
     typer.Option(
         "--key-file",
-        help="32-byte key file to use instead of a passphrase; `meshfold init` creates it if it is missing",
+        description="32-byte key file to use instead of a passphrase; `meshfold init` creates it if"
+        " it is missing",
     ),
 ]
 Grace = Annotated[
     str | None,
     typer.Option(
         "--grace",
-        help="how long routes keep working without a voter; for this long, a producer that cannot reach a"
+        description="how long routes keep working without a voter; for this long, a producer that"
+        " cannot reach a"
         " voter may still serve a revoked reader; default: 1h",
     ),
 ]
 IsOpen = Annotated[
     bool,
-    typer.Option("--open", help="for development: every node may read everything and lead every election"),
+    typer.Option(
+        "--open", description="for development: every node may read everything and lead every election"
+    ),
 ]
 
 
 def init(
     folder: Folder,
-    mesh: Annotated[str, typer.Option("--mesh", help="name of the mesh")] = "mesh",
+    mesh: Annotated[str, typer.Option("--mesh", description="name of the mesh")] = "mesh",
     voter: Annotated[
         list[str] | None,
-        typer.Option("--voter", help="name of a voter; pass it 1, 3, 5 or 7 times"),
+        typer.Option("--voter", description="name of a voter; pass it 1, 3, 5 or 7 times"),
     ] = None,
     nats: Annotated[
         str,
         typer.Option(
             "--nats",
-            help="URL at which nodes reach the NATS server; with a loopback address, it listens only there",
+            description="URL at which nodes reach the NATS server; with a loopback address, it"
+            " listens only there",
         ),
     ] = "nats://127.0.0.1:4222",
     passphrase_file: PassphraseFile = None,
@@ -143,16 +150,19 @@ def init(
         Path | None,
         typer.Option(
             "--recovery-key-file",
-            help="file of the key that can replace the root key; it is created if it is missing; default:"
+            description="file of the key that can replace the root key; it is created if it is"
+            " missing; default:"
             " DIR-recovery.key, beside the state directory",
         ),
     ] = None,
     server_config: Annotated[
         Path | None,
-        typer.Option("--server-config", help="write the NATS server configuration to this file instead"),
+        typer.Option(
+            "--server-config", description="write the NATS server configuration to this file instead"
+        ),
     ] = None,
     if_missing: Annotated[
-        bool, typer.Option("--if-missing", help="reuse the mesh if the directory already contains one")
+        bool, typer.Option("--if-missing", description="reuse the mesh if the directory already contains one")
     ] = False,
     grace: Grace = None,
     is_open: IsOpen = False,
@@ -160,7 +170,7 @@ def init(
         str | None,
         typer.Option(
             "--sync-interval",
-            help="how often a NATS server syncs stored events to disk: always, or a duration; default:"
+            description="how often a NATS server syncs stored events to disk: always, or a duration; default:"
             " always",
         ),
     ] = None,
@@ -330,33 +340,37 @@ def _list_or_withdraw(
 
 @node_app.command()
 def invite(
-    name: Annotated[str | None, typer.Argument(help="name of the new node")] = None,
-    for_: Annotated[str, typer.Option("--for", help="how long the token is valid")] = "24h",
+    name: Annotated[str | None, typer.Argument(description="name of the new node")] = None,
+    for_: Annotated[str, typer.Option("--for", description="how long the token is valid")] = "24h",
     operator: Annotated[
-        bool, typer.Option("--operator", help="allow the node to read all routes and administer the mesh")
+        bool,
+        typer.Option("--operator", description="allow the node to read all routes and administer the mesh"),
     ] = False,
     no_grants: Annotated[
-        bool, typer.Option("--no-grants", help="issue only an identity, without any grants")
+        bool, typer.Option("--no-grants", description="issue only an identity, without any grants")
     ] = False,
     uses: Annotated[
         int,
         typer.Option(
             "--uses",
-            help="number of nodes that can join; with more than one, each is named NAME plus a unique suffix",
+            description="number of nodes that can join; with more than one, each is named NAME plus"
+            " a unique suffix",
         ),
     ] = 1,
     nats: Annotated[
         str | None,
         typer.Option(
-            "--nats", envvar="MESHFOLD_INVITE_NATS", help="URL at which the new node reaches the NATS server"
+            "--nats",
+            envvar="MESHFOLD_INVITE_NATS",
+            description="URL at which the new node reaches the NATS server",
         ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option("--out", help="write the token to this file, with mode 0600")
+        Path | None, typer.Option("--out", description="write the token to this file, with mode 0600")
     ] = None,
-    list_: Annotated[bool, typer.Option("--list", help="list the existing tokens")] = False,
+    list_: Annotated[bool, typer.Option("--list", description="list the existing tokens")] = False,
     withdraw: Annotated[
-        str | None, typer.Option("--withdraw", help="revoke the token with this id or id prefix")
+        str | None, typer.Option("--withdraw", description="revoke the token with this id or id prefix")
     ] = None,
     context: ContextOption = None,
     as_json: AsJson = False,
@@ -438,13 +452,13 @@ def _token_text(token_file: Path | None) -> str:
 def join(
     folder: Folder,
     token_file: Annotated[
-        Path | None, typer.Option("--token-file", help="file that contains the join token")
+        Path | None, typer.Option("--token-file", description="file that contains the join token")
     ] = None,
     words: Annotated[list[str] | None, typer.Argument(hidden=True)] = None,
     nats: Server = None,
     creds: Annotated[
         Path | None,
-        typer.Option("--creds", help="credentials file for a NATS server that you manage yourself"),
+        typer.Option("--creds", description="credentials file for a NATS server that you manage yourself"),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
@@ -490,52 +504,60 @@ def join(
 @node_app.command("run")
 def run(
     config: Annotated[
-        Path | None, typer.Option("--config", help="path of meshfold.toml; default: MESHFOLD_CONFIG")
+        Path | None, typer.Option("--config", description="path of meshfold.toml; default: MESHFOLD_CONFIG")
     ] = None,
     name: Annotated[
         str | None,
-        typer.Option("--name", help="name of the node; only for a directory that contains the authority"),
+        typer.Option(
+            "--name", description="name of the node; only for a directory that contains the authority"
+        ),
     ] = None,
-    folder: Annotated[Path | None, typer.Option("--state-dir", help="state directory of the node")] = None,
+    folder: Annotated[
+        Path | None, typer.Option("--state-dir", description="state directory of the node")
+    ] = None,
     temporary_state: Annotated[
         bool,
         typer.Option(
-            "--temporary-state", help="declare that the state directory is lost when the node is replaced"
+            "--temporary-state",
+            description="declare that the state directory is lost when the node is replaced",
         ),
     ] = False,
     nats: Server = None,
     creds: Annotated[
         Path | None,
-        typer.Option("--creds", help="credentials file for a NATS server that you manage yourself"),
+        typer.Option("--creds", description="credentials file for a NATS server that you manage yourself"),
     ] = None,
     token_file: Annotated[
         Path | None,
         typer.Option(
-            "--token-file", help="join with the token in this file if the state directory has no identity yet"
+            "--token-file",
+            description="join with the token in this file if the state directory has no identity yet",
         ),
     ] = None,
     app_name: Annotated[
         str | None,
         typer.Option(
             "--app",
-            help="app to run: gateway (the file that the rules assign), the path of a gateway file, api,"
+            description="app to run: gateway (the file that the rules assign), the path of a"
+            " gateway file, api,"
             " sampler, reader, or package.module:function",
         ),
     ] = None,
     read: Annotated[
-        list[str] | None, typer.Option("--read", help="route to read from the mesh; can be repeated")
+        list[str] | None, typer.Option("--read", description="route to read from the mesh; can be repeated")
     ] = None,
     health_listen: HealthListen = None,
     log_level: Annotated[
-        str | None, typer.Option("--log-level", help="debug, info, warning or error")
+        str | None, typer.Option("--log-level", description="debug, info, warning or error")
     ] = None,
-    log_format: Annotated[str | None, typer.Option("--log-format", help="text or json")] = None,
+    log_format: Annotated[str | None, typer.Option("--log-format", description="text or json")] = None,
     wait: Annotated[
         str | None,
         typer.Option(
             "--wait",
             metavar="SECONDS",
-            help="how long a voter or a new node waits for the NATS server; other nodes start without it;"
+            description="how long a voter or a new node waits for the NATS server; other nodes"
+            " start without it;"
             " default: no limit",
         ),
     ] = None,

@@ -12,19 +12,23 @@ from meshfold_ops.cli.support import emit, parse_duration
 __all__ = ("app",)
 
 app = typer.Typer(
-    no_args_is_help=True, help="Run and inspect actor networks that are defined in TOML or JSON files."
+    no_args_is_help=True, description="Run and inspect actor networks that are defined in TOML or JSON files."
 )
 
-File = Annotated[Path, typer.Argument(help="path of the network file")]
+File = Annotated[Path, typer.Argument(description="path of the network file")]
 Actors = Annotated[
     list[str] | None,
-    typer.Option("--actors", help="Python file or module that defines your own actors; can be repeated"),
+    typer.Option(
+        "--actors", description="Python file or module that defines your own actors; can be repeated"
+    ),
 ]
-For = Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")]
+For = Annotated[str | None, typer.Option("--for", description="stop after this time, such as 15s")]
 Variables = Annotated[
-    list[str] | None, typer.Option(metavar="NAME=VALUE", help="value of a variable of a gateway file")
+    list[str] | None, typer.Option(metavar="NAME=VALUE", description="value of a variable of a gateway file")
 ]
-AllowFiles = Annotated[list[str] | None, typer.Option(help="directory that templates may read and write")]
+AllowFiles = Annotated[
+    list[str] | None, typer.Option(description="directory that templates may read and write")
+]
 
 
 @app.command()
@@ -36,36 +40,51 @@ def run(
     node: Annotated[
         str | None,
         typer.Option(
-            help="connect as this node, and run only its actors; default: run all actors, without a mesh"
+            description="connect as this node, and run only its actors; default: run all actors,"
+            " without a mesh"
         ),
     ] = None,
     folder: Annotated[
         Path | None,
         typer.Option(
-            "--state-dir", help="state directory of a node that has joined, or of a gateway without a mesh"
+            "--state-dir",
+            description="state directory of a node that has joined, or of a gateway without a mesh",
         ),
     ] = None,
-    store: Annotated[Path | None, typer.Option(help="persist state and pending events in this file")] = None,
+    store: Annotated[
+        Path | None, typer.Option(description="persist state and pending events in this file")
+    ] = None,
     allow_files: AllowFiles = None,
     allow_http: Annotated[
-        list[str] | None, typer.Option(help="host:port to which templates may send HTTP requests")
+        list[str] | None, typer.Option(description="host:port to which templates may send HTTP requests")
     ] = None,
     allow_listen: Annotated[
-        list[str] | None, typer.Option(help="host:port on which templates may listen")
+        list[str] | None, typer.Option(description="host:port on which templates may listen")
     ] = None,
     allow_connect: Annotated[
-        list[str] | None, typer.Option(help="host:port from which cameras may read")
+        list[str] | None, typer.Option(description="host:port from which cameras may read")
     ] = None,
-    allow_devices: Annotated[list[str] | None, typer.Option(help="device that templates may read")] = None,
+    allow_devices: Annotated[
+        list[str] | None, typer.Option(description="device that templates may read")
+    ] = None,
     allow_secrets: Annotated[
         list[str] | None,
-        typer.Option(help="secret of a template and its server, as PATH@host:port or '$NAME@host:port'"),
+        typer.Option(
+            description="secret of a template and its server, as PATH@host:port or '$NAME@host:port'"
+        ),
     ] = None,
-    allow_programs: Annotated[list[str] | None, typer.Option(help="program that may be started")] = None,
+    allow_programs: Annotated[
+        list[str] | None, typer.Option(description="program that may be started")
+    ] = None,
     for_: For = None,
-    once: Annotated[bool, typer.Option("--once", help="stop when the initial events are processed")] = False,
+    once: Annotated[
+        bool, typer.Option("--once", description="stop when the initial events are processed")
+    ] = False,
     watch: Annotated[
-        bool, typer.Option("--watch", help="show the table of `meshfold network watch` instead of the values")
+        bool,
+        typer.Option(
+            "--watch", description="show the table of `meshfold network watch` instead of the values"
+        ),
     ] = False,
     var: Variables = None,
     config: Config = None,
@@ -98,7 +117,9 @@ def run(
 def check(
     file: File,
     actors: Actors = None,
-    strict: Annotated[bool, typer.Option("--strict", help="also exit with 1 if there are warnings")] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", description="also exit with 1 if there are warnings")
+    ] = False,
     var: Variables = None,
     config: Config = None,
     as_json: AsJson = False,
@@ -143,10 +164,10 @@ def check(
 def probe(
     file: File,
     actors: Actors = None,
-    timeout: Annotated[str, typer.Option(help="how long to wait for each source")] = "10s",
+    timeout: Annotated[str, typer.Option(description="how long to wait for each source")] = "10s",
     allow_files: AllowFiles = None,
     var: Variables = None,
-    node: Annotated[str, typer.Option(help="the name that {self} stands for")] = "",
+    node: Annotated[str, typer.Option(description="the name that {self} stands for")] = "",
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
@@ -179,9 +200,9 @@ def show(
     file: File,
     actors: Actors = None,
     kind: Annotated[
-        Literal["text", "mermaid"], typer.Option("--as", help="output format: text or mermaid")
+        Literal["text", "mermaid"], typer.Option("--as", description="output format: text or mermaid")
     ] = "text",
-    expand: Annotated[bool, typer.Option("--expand", help="show the actors inside subgraphs")] = False,
+    expand: Annotated[bool, typer.Option("--expand", description="show the actors inside subgraphs")] = False,
     var: Variables = None,
     config: Config = None,
     as_json: AsJson = False,
@@ -212,8 +233,8 @@ def show(
 @on_mesh
 def watch(
     call: Invocation,
-    name: Annotated[str, typer.Argument(help="name of a network; default: all")] = "",
-    every: Annotated[str, typer.Option(help="interval between samples")] = "1s",
+    name: Annotated[str, typer.Argument(description="name of a network; default: all")] = "",
+    every: Annotated[str, typer.Option(description="interval between samples")] = "1s",
     for_: For = None,
 ) -> None:
     """Show live rates, queue depths and failures of the actors on all nodes.
@@ -231,11 +252,11 @@ def watch(
 
 @app.command("import")
 def import_(
-    export: Annotated[Path, typer.Argument(help="a graph that reflow has exported as JSON")],
-    file: Annotated[Path, typer.Argument(help="the network file to create")],
+    export: Annotated[Path, typer.Argument(description="a graph that reflow has exported as JSON")],
+    file: Annotated[Path, typer.Argument(description="the network file to create")],
     actors: Actors = None,
     partial: Annotated[
-        bool, typer.Option("--partial", help="use placeholders for components that have no equivalent")
+        bool, typer.Option("--partial", description="use placeholders for components that have no equivalent")
     ] = False,
     as_json: AsJson = False,
 ) -> None:

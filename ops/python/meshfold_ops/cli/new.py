@@ -15,12 +15,12 @@ from meshfold_ops.cli.support import emit
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="Create a project from a template.")
+app = typer.Typer(no_args_is_help=True, description="Create a project from a template.")
 
 
 @app.command("app")
 def new_app(
-    folder: Annotated[Path, typer.Argument(help="new or empty directory")] = Path("app"),
+    folder: Annotated[Path, typer.Argument(description="new or empty directory")] = Path("app"),
     as_json: AsJson = False,
 ) -> None:
     """Create a small application with two nodes, a schema, a window, rules, tests and a Dockerfile.
@@ -38,7 +38,7 @@ def new_app(
 
 @app.command("gateway")
 def new_gateway(
-    folder: Annotated[Path, typer.Argument(help="new or empty directory")] = Path("gateway"),
+    folder: Annotated[Path, typer.Argument(description="new or empty directory")] = Path("gateway"),
     as_json: AsJson = False,
 ) -> None:
     """Create a gateway that needs no Python code.

@@ -41,7 +41,7 @@ __all__ = ("accept", "approve", "decide", "ls", "retire", "rm")
 #: The routes that a line names.
 ROUTES_SHOWN: Final = 3
 
-MemberArgument = Annotated[str, typer.Argument(help="name, id or id prefix of a member")]
+MemberArgument = Annotated[str, typer.Argument(description="name, id or id prefix of a member")]
 
 
 class Retirement(RetiredMember, frozen=True, kw_only=True):
@@ -134,17 +134,18 @@ def retire(
         bool,
         typer.Option(
             "--nothing-unsent",
-            help="confirm permanently that it has sent all that it has recorded",
+            description="confirm permanently that it has sent all that it has recorded",
         ),
     ] = False,
     if_stopped: Annotated[
         bool,
         typer.Option(
-            "--if-stopped", help="with --nothing-unsent: only if its last entries show a clean stop"
+            "--if-stopped", description="with --nothing-unsent: only if its last entries show a clean stop"
         ),
     ] = False,
     stolen: Annotated[
-        bool, typer.Option("--stolen", help="also end the tokens and temporary grants that it has created")
+        bool,
+        typer.Option("--stolen", description="also end the tokens and temporary grants that it has created"),
     ] = False,
 ) -> None:
     """Retire a member permanently.
@@ -239,11 +240,11 @@ def rm(call: Invocation, node: MemberArgument) -> None:
 @on_mesh
 def decide(
     call: Invocation,
-    node: Annotated[str, typer.Argument(help="name of the member that runs as several copies")],
+    node: Annotated[str, typer.Argument(description="name of the member that runs as several copies")],
     incarnation: Annotated[
         str,
         typer.Argument(
-            help="run that continues: its `incarnation` (16 hex digits) in `meshfold status --json`"
+            description="run that continues: its `incarnation` (16 hex digits) in `meshfold status --json`"
         ),
     ],
 ) -> None:

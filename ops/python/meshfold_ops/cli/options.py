@@ -20,35 +20,39 @@ if TYPE_CHECKING:
 __all__ = ("AsJson", "ContextOption", "HealthListen", "Invocation", "LogFormat", "LogLevel", "on_mesh")
 
 
-AsJson = Annotated[bool, typer.Option("--json", help="print one JSON document on stdout")]
+AsJson = Annotated[bool, typer.Option("--json", description="print one JSON document on stdout")]
 ContextOption = Annotated[
     str | None,
     typer.Option(
         "--context",
-        help="mesh name, context file, or context of the nats CLI; default:"
+        description="mesh name, context file, or context of the nats CLI; default:"
         " the mesh that runs on this machine",
     ),
 ]
 Server = Annotated[
     str | None,
-    typer.Option("--nats", help="NATS server URL, or a comma-separated list of URLs; overrides the context"),
+    typer.Option(
+        "--nats", description="NATS server URL, or a comma-separated list of URLs; overrides the context"
+    ),
 ]
 Creds = Annotated[
     Path | None,
     typer.Option(
-        "--creds", help="credentials file, for a NATS server that does not accept the logins of the mesh"
+        "--creds",
+        description="credentials file, for a NATS server that does not accept the logins of the mesh",
     ),
 ]
 LogLevel = Annotated[
-    str | None, typer.Option("--log-level", help="debug, info, warning or error; default: warning")
+    str | None, typer.Option("--log-level", description="debug, info, warning or error; default: warning")
 ]
 HealthListen = Annotated[
     str | None,
     typer.Option(
-        "--health-listen", help="serve health checks and metrics at this address, such as 127.0.0.1:8080"
+        "--health-listen",
+        description="serve health checks and metrics at this address, such as 127.0.0.1:8080",
     ),
 ]
-LogFormat = Annotated[str | None, typer.Option("--log-format", help="text or json; default: text")]
+LogFormat = Annotated[str | None, typer.Option("--log-format", description="text or json; default: text")]
 
 
 @dataclass(frozen=True, slots=True)

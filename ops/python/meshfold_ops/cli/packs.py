@@ -15,17 +15,19 @@ if TYPE_CHECKING:
 
 __all__ = ("Config", "app")
 
-app = typer.Typer(no_args_is_help=True, help="Manage packs, which are signed archives of network templates.")
+app = typer.Typer(
+    no_args_is_help=True, description="Manage packs, which are signed archives of network templates."
+)
 
 Config = Annotated[
-    Path | None, typer.Option("--config", help="path of meshfold.toml; default: MESHFOLD_CONFIG")
+    Path | None, typer.Option("--config", description="path of meshfold.toml; default: MESHFOLD_CONFIG")
 ]
-File = Annotated[Path, typer.Argument(help="path of the pack file")]
+File = Annotated[Path, typer.Argument(description="path of the pack file")]
 
 
 @app.command()
 def key(
-    file: Annotated[Path, typer.Argument(help="path of the private key file")], as_json: AsJson = False
+    file: Annotated[Path, typer.Argument(description="path of the private key file")], as_json: AsJson = False
 ) -> None:
     """Print the public key of a signing key.
 
@@ -42,11 +44,11 @@ def key(
 
 @app.command()
 def build(
-    folder: Annotated[Path, typer.Argument(help="directory that contains pack.toml")],
+    folder: Annotated[Path, typer.Argument(description="directory that contains pack.toml")],
     keys: Annotated[
-        list[Path] | None, typer.Option("--key", help="sign with this key; can be repeated")
+        list[Path] | None, typer.Option("--key", description="sign with this key; can be repeated")
     ] = None,
-    out: Annotated[Path, typer.Option(help="output file or directory")] = Path(),
+    out: Annotated[Path, typer.Option(description="output file or directory")] = Path(),
     as_json: AsJson = False,
 ) -> None:
     """Build and sign a pack.
@@ -83,7 +85,8 @@ def load(
     unsigned: Annotated[
         bool,
         typer.Option(
-            "--unsigned", help="load the pack without a trusted signature; this is recorded in the audit log"
+            "--unsigned",
+            description="load the pack without a trusted signature; this is recorded in the audit log",
         ),
     ] = False,
     config: Config = None,
@@ -135,7 +138,7 @@ def ls(config: Config = None, as_json: AsJson = False) -> None:
 
 @app.command()
 def rm(
-    pack: Annotated[str, typer.Argument(help="pack as NAME@VERSION")],
+    pack: Annotated[str, typer.Argument(description="pack as NAME@VERSION")],
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:

@@ -44,18 +44,25 @@ def arguments(pairs: Iterable[str]) -> dict[str, int | str]:
 @on_mesh
 def query(
     call: Invocation,
-    command: Annotated[str, typer.Argument(metavar="CMD", help=f"one of {', '.join(COMMANDS)}")],
+    command: Annotated[str, typer.Argument(metavar="CMD", description=f"one of {', '.join(COMMANDS)}")],
     fields: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[KEY=VALUE]...", help="arguments of the query, such as route=edge/host/cpu"),
+        typer.Argument(
+            metavar="[KEY=VALUE]...", description="arguments of the query, such as route=edge/host/cpu"
+        ),
     ] = None,
-    node: Annotated[str | None, typer.Option("--node", help="query only this node; default: all")] = None,
-    limit: Annotated[int, typer.Option("--limit", help="number of rows per page", min=1, max=1000)] = 100,
+    node: Annotated[
+        str | None, typer.Option("--node", description="query only this node; default: all")
+    ] = None,
+    limit: Annotated[
+        int, typer.Option("--limit", description="number of rows per page", ge=1, le=1000)
+    ] = 100,
     after: Annotated[
-        str, typer.Option("--after", help="`next` cursor of the previous page; requires --node")
+        str, typer.Option("--after", description="`next` cursor of the previous page; requires --node")
     ] = "",
     task: Annotated[
-        str | None, typer.Option("--task", help="query the graph of this CONSUMER/TASK; requires --node")
+        str | None,
+        typer.Option("--task", description="query the graph of this CONSUMER/TASK; requires --node"),
     ] = None,
 ) -> None:
     """Send a graph query to one node or to all nodes.

@@ -13,8 +13,8 @@ from meshfold_ops.lookup.consumers import QUERY_TIMEOUT_S
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="Remove jobs from work queues.")
-Name = Annotated[str, typer.Argument(help="name of the queue")]
+app = typer.Typer(no_args_is_help=True, description="Remove jobs from work queues.")
+Name = Annotated[str, typer.Argument(description="name of the queue")]
 
 
 @app.command()
@@ -22,7 +22,7 @@ Name = Annotated[str, typer.Argument(help="name of the queue")]
 def cancel(
     call: Invocation,
     name: Name,
-    job: Annotated[list[str], typer.Option("--job", help="id of a job; can be repeated")],
+    job: Annotated[list[str], typer.Option("--job", description="id of a job; can be repeated")],
 ) -> None:
     """Cancel jobs that are waiting, running or dead-lettered.
 

@@ -17,11 +17,11 @@ def recover(
     folder: Annotated[
         Path,
         typer.Argument(
-            help="state directory of the mesh, or the directory of the log; the voter must be stopped"
+            description="state directory of the mesh, or the directory of the log; the voter must be stopped"
         ),
     ],
     recover_to: Annotated[
-        int, typer.Option("--recover-to", min=0, help="byte offset at which the damage was found")
+        int, typer.Option("--recover-to", ge=0, description="byte offset at which the damage was found")
     ],
     as_json: AsJson = False,
 ) -> None:

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 __all__ = ("created", "recovery_hash", "rotate_root", "set_recovery_key")
 
 Since = Annotated[
-    str, typer.Option("--since", help="the earliest time of the theft, in ISO 8601 or as an age such as 3d")
+    str,
+    typer.Option(
+        "--since", description="the earliest time of the theft, in ISO 8601 or as an age such as 3d"
+    ),
 ]
 
 
@@ -32,7 +35,9 @@ def _since_ms(text: str) -> int:
 
 
 def recovery_hash(
-    file: Annotated[Path, typer.Argument(help="file of the recovery key; it is created if it is missing")],
+    file: Annotated[
+        Path, typer.Argument(description="file of the recovery key; it is created if it is missing")
+    ],
     as_json: AsJson = False,
 ) -> None:
     """Create a recovery key, and print its hash.
@@ -48,7 +53,9 @@ def recovery_hash(
 @on_mesh
 def set_recovery_key(
     call: Invocation,
-    digest: Annotated[str, typer.Argument(metavar="HASH", help="output of `meshfold voter recovery-hash`")],
+    digest: Annotated[
+        str, typer.Argument(metavar="HASH", description="output of `meshfold voter recovery-hash`")
+    ],
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
 ) -> None:
@@ -71,34 +78,42 @@ def set_recovery_key(
 
 
 def rotate_root(
-    folder: Annotated[Path, typer.Option("--state-dir", help="state directory of a stopped voter")],
-    into: Annotated[Path, typer.Option("--into", help="new state directory for the voter that replaces it")],
-    recovery_file: Annotated[Path, typer.Option("--recovery-key-file", help="the recovery key of the mesh")],
+    folder: Annotated[Path, typer.Option("--state-dir", description="state directory of a stopped voter")],
+    into: Annotated[
+        Path, typer.Option("--into", description="new state directory for the voter that replaces it")
+    ],
+    recovery_file: Annotated[
+        Path, typer.Option("--recovery-key-file", description="the recovery key of the mesh")
+    ],
     since: Since,
     next_file: Annotated[
         Path | None,
         typer.Option(
             "--new-recovery-key-file",
-            help="the next recovery key; it is created if it is missing; default: DIR-recovery.key, beside"
+            description="the next recovery key; it is created if it is missing; default:"
+            " DIR-recovery.key, beside"
             " the new state directory",
         ),
     ] = None,
     retire: Annotated[
-        list[str] | None, typer.Option("--retire", help="a further member whose keys were stolen; repeatable")
+        list[str] | None,
+        typer.Option("--retire", description="a further member whose keys were stolen; repeatable"),
     ] = None,
     passphrase_file: Annotated[
         Path | None,
-        typer.Option("--new-passphrase-file", help="file with the passphrase of the new root key"),
+        typer.Option("--new-passphrase-file", description="file with the passphrase of the new root key"),
     ] = None,
     key_file: Annotated[
         Path | None,
-        typer.Option("--new-key-file", help="key file for the new root key; it is created if it is missing"),
+        typer.Option(
+            "--new-key-file", description="key file for the new root key; it is created if it is missing"
+        ),
     ] = None,
     policy: PolicyFile = None,
     yes: Annotated[
         bool,
         typer.Option(
-            "--yes", help="replace the keys; without this option, only show the plan, and exit with 1"
+            "--yes", description="replace the keys; without this option, only show the plan, and exit with 1"
         ),
     ] = False,
     as_json: AsJson = False,

@@ -97,10 +97,12 @@ NOTES = {
 LINE_CHARS_MAX = 1024 * 1024
 #: Seconds after which `route publish` looks up the declaration of a live route again.
 CHECK_S = 1.0
-RouteText = Annotated[str, typer.Argument(help="route as OWNER/FAMILY/STREAM, or its full six-token address")]
-DeviceFilter = Annotated[str | None, typer.Option("--device", help="only the events of this device")]
-KeyFilter = Annotated[str | None, typer.Option("--key", help="only the events with this key")]
-app = typer.Typer(no_args_is_help=True, help="List, inspect, read, write and export routes.")
+RouteText = Annotated[
+    str, typer.Argument(description="route as OWNER/FAMILY/STREAM, or its full six-token address")
+]
+DeviceFilter = Annotated[str | None, typer.Option("--device", description="only the events of this device")]
+KeyFilter = Annotated[str | None, typer.Option("--key", description="only the events with this key")]
+app = typer.Typer(no_args_is_help=True, description="List, inspect, read, write and export routes.")
 app.command()(export)
 
 
@@ -262,16 +264,16 @@ def set_retention(
     call: Invocation,
     route: RouteText,
     age: Annotated[
-        str | None, typer.Option("--for", help="maximum age of events, such as 2d, or `forever`")
+        str | None, typer.Option("--for", description="maximum age of events, such as 2d, or `forever`")
     ] = None,
     size: Annotated[
-        str | None, typer.Option("--bytes", help="maximum total size, such as 64MiB, or `unlimited`")
+        str | None, typer.Option("--bytes", description="maximum total size, such as 64MiB, or `unlimited`")
     ] = None,
     events: Annotated[
-        int | None, typer.Option("--events", min=0, help="maximum number of events; 0 means no limit")
+        int | None, typer.Option("--events", ge=0, description="maximum number of events; 0 means no limit")
     ] = None,
     unpin: Annotated[
-        bool, typer.Option("--unpin", help="allow `share` to extend the retention again")
+        bool, typer.Option("--unpin", description="allow `share` to extend the retention again")
     ] = False,
     yes: Yes = False,
 ) -> None:
@@ -448,11 +450,13 @@ async def _watched(
 def watch(
     call: Invocation,
     route: RouteText,
-    count: Annotated[int, typer.Option(help="stop after this number of events; 0 means never", min=0)] = 0,
+    count: Annotated[
+        int, typer.Option(description="stop after this number of events; 0 means never", ge=0)
+    ] = 0,
     device: DeviceFilter = None,
     key: KeyFilter = None,
     provisional: Annotated[
-        bool, typer.Option("--provisional", help="also print the provisional results of windows")
+        bool, typer.Option("--provisional", description="also print the provisional results of windows")
     ] = False,
 ) -> None:
     """Print the events of a route as they arrive, one per line.
@@ -484,16 +488,19 @@ def watch(
 def publish(
     call: Invocation,
     route: RouteText,
-    value: Annotated[str, typer.Argument(help="JSON value, or - to read one value per line from stdin")],
+    value: Annotated[
+        str, typer.Argument(description="JSON value, or - to read one value per line from stdin")
+    ],
     schema: Annotated[
         str | None,
         typer.Option(
             "--schema",
-            help=f"schema of a new route: {', '.join(SCHEMAS)}; default: inferred from the first value",
+            description=f"schema of a new route: {', '.join(SCHEMAS)}; default: inferred from the"
+            " first value",
         ),
     ] = None,
     key: Annotated[
-        str | None, typer.Option("--key", help="key for all values, such as the tag of a setpoint")
+        str | None, typer.Option("--key", description="key for all values, such as the tag of a setpoint")
     ] = None,
 ) -> None:
     """Publish values to a route that you own, or send write requests to the owner of a request route.

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ("apply", "export", "plan")
 
-RulesFile = Annotated[Path, typer.Argument(help="path of the rules file")]
+RulesFile = Annotated[Path, typer.Argument(description="path of the rules file")]
 
 
 class RulesReport(RulesPlan, frozen=True, kw_only=True):
@@ -103,7 +103,7 @@ def plan(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
 def apply(
     call: Invocation,
     file: RulesFile = Path("rules.toml"),
-    wait: Annotated[str, typer.Option(help="how long to wait for the online gateways")] = "60s",
+    wait: Annotated[str, typer.Option(description="how long to wait for the online gateways")] = "60s",
 ) -> None:
     """Apply a rules file to the mesh, with the gateway files that it names.
 
@@ -144,10 +144,12 @@ def export(
     call: Invocation,
     revision: Annotated[
         int | None,
-        typer.Option(min=0, max=2**53, help="earlier revision to print; the 20 previous revisions are kept"),
+        typer.Option(
+            ge=0, le=2**53, description="earlier revision to print; the 20 previous revisions are kept"
+        ),
     ] = None,
     to: Annotated[
-        Path | None, typer.Option(help="write rules.toml and its gateway files into this directory")
+        Path | None, typer.Option(description="write rules.toml and its gateway files into this directory")
     ] = None,
 ) -> None:
     """Print the current rules, or an earlier revision.

@@ -22,43 +22,48 @@ FILE_BYTES_MAX: Final = 1024 * 1024
 
 def install(
     options: Annotated[
-        list[str] | None, typer.Argument(help="options for `meshfold node run`, after `--`")
+        list[str] | None, typer.Argument(description="options for `meshfold node run`, after `--`")
     ] = None,
-    name: Annotated[str, typer.Option("--unit", help="name of the node's unit")] = "meshfold",
+    name: Annotated[str, typer.Option("--unit", description="name of the node's unit")] = "meshfold",
     invite: Annotated[
         bool,
         typer.Option(
-            "--invite", help="get a join token from the voter on this host; the node is named after the unit"
+            "--invite",
+            description="get a join token from the voter on this host; the node is named after the unit",
         ),
     ] = False,
     token_file: Annotated[
-        Path | None, typer.Option("--token-file", help="join with the token in this file")
+        Path | None, typer.Option("--token-file", description="join with the token in this file")
     ] = None,
     nats_config: Annotated[
-        Path | None, typer.Option("--nats-config", help="also run a NATS server, with a copy of this file")
+        Path | None,
+        typer.Option("--nats-config", description="also run a NATS server, with a copy of this file"),
     ] = None,
     nats_name: Annotated[
         str | None,
         typer.Option(
-            "--nats-name", help="name of that NATS server; default: its current name, or its address"
+            "--nats-name", description="name of that NATS server; default: its current name, or its address"
         ),
     ] = None,
     user: Annotated[
         str | None,
-        typer.Option("--user", help="user that runs the node; default: meshfold, or meshfold-UNIT"),
+        typer.Option("--user", description="user that runs the node; default: meshfold, or meshfold-UNIT"),
     ] = None,
     folder: Annotated[
         Path | None,
-        typer.Option("--state-dir", help="state directory of the node; default: /var/lib/USER/node"),
+        typer.Option("--state-dir", description="state directory of the node; default: /var/lib/USER/node"),
     ] = None,
     out: Annotated[
         Path | None,
-        typer.Option("--out", help="only write the files to this directory, without starting anything"),
+        typer.Option(
+            "--out", description="only write the files to this directory, without starting anything"
+        ),
     ] = None,
     store_backed_up: Annotated[
         bool,
         typer.Option(
-            "--store-backed-up", help="let a single NATS server join a cluster, which deletes its store"
+            "--store-backed-up",
+            description="let a single NATS server join a cluster, which deletes its store",
         ),
     ] = False,
     as_json: AsJson = False,

@@ -74,24 +74,28 @@ def status(
     call: Invocation,
     checks: Annotated[
         bool,
-        typer.Option("--checks", help="check the NATS server, this machine's clock and disk, and the mesh"),
+        typer.Option(
+            "--checks", description="check the NATS server, this machine's clock and disk, and the mesh"
+        ),
     ] = False,
     monitor: Annotated[
         str | None,
-        typer.Option(help="with --checks: the monitoring URL of the NATS server, for its settings"),
+        typer.Option(description="with --checks: the monitoring URL of the NATS server, for its settings"),
     ] = None,
     exceptions: Annotated[
-        bool, typer.Option("--exceptions", help="show recent exceptions, with their tracebacks")
+        bool, typer.Option("--exceptions", description="show recent exceptions, with their tracebacks")
     ] = False,
     node: Annotated[
-        str | None, typer.Option("--node", help="with --exceptions: query only this node")
+        str | None, typer.Option("--node", description="with --exceptions: query only this node")
     ] = None,
     flow: Annotated[
-        bool, typer.Option("--flow", help="account for the events of every route at every reader")
+        bool, typer.Option("--flow", description="account for the events of every route at every reader")
     ] = False,
     expiry: Annotated[
         bool,
-        typer.Option("--expiry", help="list when credentials, grants and keys expire, and who renews them"),
+        typer.Option(
+            "--expiry", description="list when credentials, grants and keys expire, and who renews them"
+        ),
     ] = False,
 ) -> None:
     """Show the nodes, leaders and open problems of the mesh.

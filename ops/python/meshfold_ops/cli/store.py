@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 __all__ = ("app",)
 
 app = typer.Typer(
-    no_args_is_help=True, help="Show the storage usage of durable routes, set quotas, and copy the store."
+    no_args_is_help=True,
+    description="Show the storage usage of durable routes, set quotas, and copy the store.",
 )
 
 
@@ -66,8 +67,8 @@ def usage(call: Invocation) -> None:
 @on_mesh
 def quota(
     call: Invocation,
-    name: Annotated[str, typer.Argument(metavar="NODE", help="name of the node")],
-    size: Annotated[str, typer.Argument(help="quota, such as 20GB; `shared` restores the default")],
+    name: Annotated[str, typer.Argument(metavar="NODE", description="name of the node")],
+    size: Annotated[str, typer.Argument(description="quota, such as 20GB; `shared` restores the default")],
 ) -> None:
     """Set a fixed storage quota for a node, and reserve that space for it.
 
@@ -89,7 +90,8 @@ def quota(
 @app.command()
 @on_mesh
 def backup(
-    call: Invocation, file: Annotated[Path, typer.Argument(help="new file; `-` is the standard output")]
+    call: Invocation,
+    file: Annotated[Path, typer.Argument(description="new file; `-` is the standard output")],
 ) -> None:
     """Copy the stored events and checkpoints of the mesh to a file.
 
@@ -122,7 +124,7 @@ def backup(
 def restore(
     call: Invocation,
     file: Annotated[
-        Path, typer.Argument(help="file from `meshfold store backup`; `-` is the standard input")
+        Path, typer.Argument(description="file from `meshfold store backup`; `-` is the standard input")
     ],
     yes: Yes = False,
 ) -> None:

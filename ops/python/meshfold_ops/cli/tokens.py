@@ -10,9 +10,11 @@ from meshfold_ops.cli.options import Invocation, on_mesh
 
 __all__ = ("app",)
 
-app = typer.Typer(no_args_is_help=True, help="Create, list and revoke the bearer tokens of the HTTP API.")
+app = typer.Typer(
+    no_args_is_help=True, description="Create, list and revoke the bearer tokens of the HTTP API."
+)
 
-Name = Annotated[str, typer.Argument(help="name of the token, as the audit log shows it")]
+Name = Annotated[str, typer.Argument(description="name of the token, as the audit log shows it")]
 
 
 @app.command()
@@ -20,8 +22,10 @@ Name = Annotated[str, typer.Argument(help="name of the token, as the audit log s
 def create(
     call: Invocation,
     name: Name,
-    role: Annotated[str | None, typer.Option(help="role in rules.toml; optional in an open mesh")] = None,
-    ttl: Annotated[str, typer.Option("--for", help="time until the token expires")] = "90d",
+    role: Annotated[
+        str | None, typer.Option(description="role in rules.toml; optional in an open mesh")
+    ] = None,
+    ttl: Annotated[str, typer.Option("--for", description="time until the token expires")] = "90d",
 ) -> None:
     """Create a token, and print its secret.
 

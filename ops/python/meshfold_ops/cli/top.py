@@ -139,9 +139,9 @@ class TopSampler:
 @on_mesh
 def top(
     call: Invocation,
-    every: Annotated[str, typer.Option("--every", help="refresh interval, such as 1s")] = "1s",
-    for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 1m")] = None,
-    by: Annotated[Sort, typer.Option("--sort", help="column to sort by")] = "rate",
+    every: Annotated[str, typer.Option("--every", description="refresh interval, such as 1s")] = "1s",
+    for_: Annotated[str | None, typer.Option("--for", description="stop after this time, such as 1m")] = None,
+    by: Annotated[Sort, typer.Option("--sort", description="column to sort by")] = "rate",
 ) -> None:
     """Show the live rate, credit, lag and drops of each route.
 

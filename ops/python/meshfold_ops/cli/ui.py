@@ -29,10 +29,10 @@ ANY_PORT: Final = "127.0.0.1:0"
 def ui(
     call: Invocation,
     listen: Annotated[
-        str, typer.Option(help="loopback address to listen on; port 0 selects a free port")
+        str, typer.Option(description="loopback address to listen on; port 0 selects a free port")
     ] = ANY_PORT,
     browser: Annotated[
-        bool, typer.Option(help="open the link in a browser, when run from a desktop terminal")
+        bool, typer.Option(description="open the link in a browser, when run from a desktop terminal")
     ] = True,
 ) -> None:
     """Serve the web console until Ctrl-C.

@@ -29,44 +29,54 @@ _NOT_READY = "stopped before it was ready"
 
 Nodes = Annotated[
     int | None,
-    typer.Option(help="number of demo nodes: edge, hub and additional readers; default: 2", min=2, max=16),
+    typer.Option(
+        description="number of demo nodes: edge, hub and additional readers; default: 2", ge=2, le=16
+    ),
 ]
 Voters = Annotated[
     int | None,
-    typer.Option(help="number of voters: 1, 3, 5 or 7; default: 3 if there are enough nodes, otherwise 1"),
+    typer.Option(
+        description="number of voters: 1, 3, 5 or 7; default: 3 if there are enough nodes, otherwise 1"
+    ),
 ]
 
 
 def up(
     nodes: Nodes = None,
     voters: Voters = None,
-    for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")] = None,
+    for_: Annotated[
+        str | None, typer.Option("--for", description="stop after this time, such as 15s")
+    ] = None,
     as_json: AsJson = False,
     folder: Annotated[
-        Path | None, typer.Option("--state-dir", help="persist the state in this directory for the next run")
+        Path | None,
+        typer.Option("--state-dir", description="persist the state in this directory for the next run"),
     ] = None,
     log_level: LogLevel = None,
     log_format: LogFormat = None,
     otlp: Annotated[
         str | None,
-        typer.Option("--otlp", help="export traces to this OTLP endpoint, such as http://127.0.0.1:4318"),
+        typer.Option(
+            "--otlp", description="export traces to this OTLP endpoint, such as http://127.0.0.1:4318"
+        ),
     ] = None,
     health_listen: HealthListen = None,
-    with_ui: Annotated[bool, typer.Option("--ui", help="also serve the web console")] = False,
+    with_ui: Annotated[bool, typer.Option("--ui", description="also serve the web console")] = False,
     with_api: Annotated[
-        bool, typer.Option("--api", help="also serve the HTTP API on loopback, and print a curl command")
+        bool,
+        typer.Option("--api", description="also serve the HTTP API on loopback, and print a curl command"),
     ] = False,
     empty: Annotated[
-        bool, typer.Option("--empty", help="run only the server and the voters, for your own programs")
+        bool, typer.Option("--empty", description="run only the server and the voters, for your own programs")
     ] = False,
     tour: Annotated[
-        bool, typer.Option("--tour", help="also kill a leader, and explain what the demo has done")
+        bool, typer.Option("--tour", description="also kill a leader, and explain what the demo has done")
     ] = False,
     sync_interval: Annotated[
         str,
         typer.Option(
             "--sync-interval",
-            help="how often the NATS server syncs stored events to disk: always, or a duration",
+            description="how often the NATS server syncs stored events to disk: always, or a duration",
         ),
     ] = "always",
 ) -> None:

@@ -32,17 +32,20 @@ _STEP_TEXTS: Final = {
     "systemd unit": ("needs no upgrade", ", and then changed from --dir to --state-dir"),
 }
 
-app = typer.Typer(no_args_is_help=True, help="Upgrade from 0.4, or follow and finish a rolling upgrade.")
+app = typer.Typer(
+    no_args_is_help=True, description="Upgrade from 0.4, or follow and finish a rolling upgrade."
+)
 
 
 @app.command()
 def offline(
     folders: Annotated[
         list[Path],
-        typer.Argument(help="the state directories of this machine, and its NATS server's store_dir"),
+        typer.Argument(description="the state directories of this machine, and its NATS server's store_dir"),
     ],
     yes: Annotated[
-        bool, typer.Option("--yes", help="perform the upgrade; without this option, it is only described")
+        bool,
+        typer.Option("--yes", description="perform the upgrade; without this option, it is only described"),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -102,7 +105,8 @@ def status(call: Invocation) -> None:
 def finish(
     call: Invocation,
     force: Annotated[
-        bool, typer.Option("--force", help="finish although members are behind; they stop until upgraded")
+        bool,
+        typer.Option("--force", description="finish although members are behind; they stop until upgraded"),
     ] = False,
 ) -> None:
     """Raise the format level of the mesh to the newest one.

@@ -23,12 +23,14 @@ from meshfold_mesh.base.files import read_named
 
 __all__ = ("PolicyFile", "app", "read_policy", "unlocked_root")
 
-app = typer.Typer(no_args_is_help=True, help="Manage the voters, which replicate the control log.")
+app = typer.Typer(no_args_is_help=True, description="Manage the voters, which replicate the control log.")
 
-Member = Annotated[str, typer.Argument(help="name of a running member")]
-Voter = Annotated[str, typer.Argument(help="name of a voter")]
-Wait = Annotated[str, typer.Option("--wait", help="timeout for the change")]
-KeyFile = Annotated[Path | None, typer.Option("--key-file", help="key file that decrypts the root key")]
+Member = Annotated[str, typer.Argument(description="name of a running member")]
+Voter = Annotated[str, typer.Argument(description="name of a voter")]
+Wait = Annotated[str, typer.Option("--wait", description="timeout for the change")]
+KeyFile = Annotated[
+    Path | None, typer.Option("--key-file", description="key file that decrypts the root key")
+]
 
 
 def _lock(folder: Path, passphrase_file: Path | None, key_file: Path | None) -> RootLock:
@@ -183,7 +185,7 @@ def replace(
 @on_mesh
 def grace(
     call: Invocation,
-    period: Annotated[str | None, typer.Argument(help="new grace period, from 15s to 30d")] = None,
+    period: Annotated[str | None, typer.Argument(description="new grace period, from 15s to 30d")] = None,
 ) -> None:
     """Show or set how long routes keep working without a voter.
 
@@ -214,7 +216,8 @@ def grace(
 PolicyFile = Annotated[
     Path | None,
     typer.Option(
-        "--policy", help="`policy` file of a trusted node with a newer policy, to preserve later revocations"
+        "--policy",
+        description="`policy` file of a trusted node with a newer policy, to preserve later revocations",
     ),
 ]
 
@@ -229,10 +232,11 @@ def read_policy(path: Path | None) -> bytes:
 @app.command()
 def rebuild(
     folder: Annotated[
-        Path, typer.Option("--state-dir", help="state directory of the stopped voter, or a backup of it")
+        Path,
+        typer.Option("--state-dir", description="state directory of the stopped voter, or a backup of it"),
     ],
     name: Annotated[
-        str | None, typer.Option("--name", help="name of the voter, if several run from the directory")
+        str | None, typer.Option("--name", description="name of the voter, if several run from the directory")
     ] = None,
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
@@ -241,7 +245,8 @@ def rebuild(
         bool,
         typer.Option(
             "--yes",
-            help="perform the rebuild; without this option, only show what may be lost, and exit with 1",
+            description="perform the rebuild; without this option, only show what may be lost, and"
+            " exit with 1",
         ),
     ] = False,
     as_json: AsJson = False,

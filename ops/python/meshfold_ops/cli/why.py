@@ -31,52 +31,63 @@ SAME_MAX: Final = 5
 @on_mesh
 def why(
     call: Invocation,
-    event: Annotated[str | None, typer.Argument(help="event id")] = None,
+    event: Annotated[str | None, typer.Argument(description="event id")] = None,
     route: Annotated[
-        str | None, typer.Option("--route", help="instead of an id, select the newest events of this route")
+        str | None,
+        typer.Option("--route", description="instead of an id, select the newest events of this route"),
     ] = None,
     trace: Annotated[
-        str | None, typer.Option("--trace", help="instead of an id, select the events with this trace id")
+        str | None,
+        typer.Option("--trace", description="instead of an id, select the events with this trace id"),
     ] = None,
     correlation: Annotated[
         str | None,
-        typer.Option("--correlation", help="instead of an id, select the events with this correlation id"),
+        typer.Option(
+            "--correlation", description="instead of an id, select the events with this correlation id"
+        ),
     ] = None,
     limit: Annotated[
-        int, typer.Option("--limit", min=1, max=EVENTS_MAX, help="maximum number of events to select")
+        int, typer.Option("--limit", ge=1, le=EVENTS_MAX, description="maximum number of events to select")
     ] = 20,
     expand: Annotated[
-        bool, typer.Option("--expand", help="list all causes, instead of only some of each route")
+        bool, typer.Option("--expand", description="list all causes, instead of only some of each route")
     ] = False,
     offset: Annotated[
         int,
         typer.Option(
-            "--offset", min=0, help=f"skip direct causes of a stored event; {PAGE_CAUSES} are shown"
+            "--offset", ge=0, description=f"skip direct causes of a stored event; {PAGE_CAUSES} are shown"
         ),
     ] = 0,
     jaeger: Annotated[
         str | None,
-        typer.Option("--jaeger", envvar="MESHFOLD_JAEGER", help="URL of Jaeger, for a link to the trace"),
+        typer.Option(
+            "--jaeger", envvar="MESHFOLD_JAEGER", description="URL of Jaeger, for a link to the trace"
+        ),
     ] = None,
     export: Annotated[
-        bool, typer.Option("--export", help="export the causes over OTLP as a new trace, and print its id")
+        bool,
+        typer.Option("--export", description="export the causes over OTLP as a new trace, and print its id"),
     ] = False,
     otlp: Annotated[
         str | None,
         typer.Option(
-            "--otlp", help="like --export, but to this OTLP/HTTP URL, such as http://127.0.0.1:4318"
+            "--otlp", description="like --export, but to this OTLP/HTTP URL, such as http://127.0.0.1:4318"
         ),
     ] = None,
     values: Annotated[
-        bool, typer.Option("--values", help="include keys and values in the exported trace")
+        bool, typer.Option("--values", description="include keys and values in the exported trace")
     ] = False,
     effects: Annotated[
         bool,
-        typer.Option("--effects", help="show the events that it caused, as far as running nodes retain them"),
+        typer.Option(
+            "--effects", description="show the events that it caused, as far as running nodes retain them"
+        ),
     ] = False,
     spans: Annotated[
         bool,
-        typer.Option("--spans", help="show the spans of its trace; EVENT can also be a trace id or a route"),
+        typer.Option(
+            "--spans", description="show the spans of its trace; EVENT can also be a trace id or a route"
+        ),
     ] = False,
 ) -> None:
     """Show the events that caused an event, across all nodes.
