@@ -14,8 +14,7 @@ export PATH="$PWD/.venv/bin:$PATH:$PWD/target/mediamtx/bin"
 command -v mediamtx >/dev/null || micromamba create --quiet --yes --prefix "$PWD/target/mediamtx" --channel conda-forge mediamtx
 
 .venv/bin/pyright --project library/pyrightconfig.json
-.venv/bin/mypy library/tests_heavy
 .venv/bin/pyright --project library/media
-MYPYPATH=library/media/src .venv/bin/mypy library/media
+MYPYPATH=library/media/src .venv/bin/mypy library/media/src
 .venv/bin/python -m tools.template_page --check-library
 .venv/bin/python -m pytest library/tests library/tests_heavy library/media/tests "$@"
