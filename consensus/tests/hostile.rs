@@ -167,7 +167,10 @@ fn stale_doubled_and_late_messages_change_nothing() {
         raft.step(late).expect("legal");
     }
     assert_eq!((raft.term(), raft.commit(), raft.last_index()), (5, 2, 3));
-    assert!(raft.ready().entries.is_empty());
+    assert_eq!(
+        raft.ready().entries,
+        [] as [meshfold_consensus::message::Entry; 0]
+    );
     assert_eq!(raft.role(), Role::Follower);
 }
 
@@ -456,7 +459,10 @@ fn nobody_is_promised_a_vote_while_the_leader_is_heard() {
         )
     };
     raft.step(ask()).expect("legal");
-    assert!(raft.ready().messages.is_empty());
+    assert_eq!(
+        raft.ready().messages,
+        [] as [meshfold_consensus::message::Message; 0]
+    );
     for _ in 0..10 {
         raft.tick();
     }

@@ -252,7 +252,12 @@ impl From<Vec<ParentRange>> for Parents {
 pub fn root_trace(id: &EventId) -> [u8; 16] {
     let words = [id.producer, id.incarnation, id.route].map(u64::from_be_bytes);
     let mut trace = [0; 16];
-    for (half, start) in trace.chunks_exact_mut(8).zip([TRACE_LANE_1, TRACE_LANE_2]) {
+    for (half, start) in trace
+        .as_chunks_mut::<8>()
+        .0
+        .iter_mut()
+        .zip([TRACE_LANE_1, TRACE_LANE_2])
+    {
         let lane = words
             .into_iter()
             .chain([id.seq])

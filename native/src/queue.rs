@@ -145,7 +145,7 @@ impl Queue {
         let taken = {
             let mut state = graph.state();
             let ring = state.engine.ring(self.edge);
-            ring.map(|ring| ring.take(max)).unwrap_or_default()
+            ring.map_or_default(|ring| ring.take(max))
         };
         if !taken.is_empty() {
             graph.let_on(py)?;

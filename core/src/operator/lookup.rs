@@ -232,12 +232,7 @@ impl Lookup {
                 .report_if_late(&key, item, self.by.is_empty(), out);
         }
         (self.table).insert(&key, item, since, &mut self.counter, out);
-        for left in self
-            .waiting
-            .as_mut()
-            .map(|it| it.take(&key))
-            .unwrap_or_default()
-        {
+        for left in self.waiting.as_mut().map_or_default(|it| it.take(&key)) {
             out.release(&left);
             self.table.record_use(&key, Some(&left.key), left.time);
             self.emit(&left, Some(item), 0, true, out);
@@ -357,9 +352,7 @@ impl Operator for Lookup {
 
     fn waiting_for(&self, now: i64) -> Vec<Waiting> {
         let waiting = self.waiting.as_ref();
-        waiting
-            .map(|it| it.watermarks.waiting_for(now))
-            .unwrap_or_default()
+        waiting.map_or_default(|it| it.watermarks.waiting_for(now))
     }
 
     fn forget(&mut self, key: &Key, _out: &mut Out) {

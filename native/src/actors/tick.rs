@@ -253,7 +253,7 @@ impl TickBase {
     fn port(&self, py: Python<'_>) -> PyResult<String> {
         let step = self.step(py)?;
         let port = self.inputs.port().and_then(|at| step.get().inputs.get(at));
-        Ok(port.map(|port| port.name.clone()).unwrap_or_default())
+        Ok(port.map_or_default(|port| port.name.clone()))
     }
 
     /// The names of the inputs that have an event in this tick.

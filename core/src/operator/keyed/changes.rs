@@ -418,6 +418,6 @@ mod tests {
         let mut table = Keyed::<u64>::new(8);
         (0..1000).for_each(|number| change(&mut table, mix(number)));
         assert!(table.changes.altered.is_empty() && table.changes.removed.is_empty());
-        assert!(table.lost.returned.is_empty());
+        assert_eq!(table.lost.returned, [] as [u64; 0]);
     }
 }
