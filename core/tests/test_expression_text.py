@@ -49,6 +49,10 @@ def result(expr: Expr | str, of: Any = READING) -> Any:
         ("[0 < temp < 31, not temp < 0, false or true]", [False, True, True]),
         ("[-2 ** 2, (-2) ** 2, 1 - (2 - 3), -temp, -9223372036854775808]", [-4, 4, 2, -31.5, -(2**63)]),
         ("[axes[0], axes[-1], axes[at.x], value['odd name'], value.key, key]", [3, 2, 1, "a\n", 7, None]),
+        (
+            "[sin(0), cos(0), round(atan2(1, 0), 4), round(atan2(sin(-2), cos(-2)), 9)]",
+            [0.0, 1.0, 1.5708, -2.0],
+        ),
         ("[sqrt(4), floor(-1.5), ceil(1.2), trunc(-1.7), round(2.5), fmod(-7, 3)]", [2.0, -2, 2, -1, 2, -1]),
         ("1 if exists(at.y) else 1 / 0", 1),
         ("[exists(no), exists(temp.x), exists(axes[3]), exists(axes[-4])]", [False] * 4),

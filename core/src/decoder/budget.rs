@@ -45,6 +45,8 @@ pub struct Budget {
     exceeded: Cell<Option<Fault>>,
     /// See `Meter::record_clock_change`.
     pub(super) clock_change: Cell<Option<i64>>,
+    /// Set while the time of a reading is evaluated.
+    pub(super) reads_time: Cell<bool>,
 }
 
 /// Add to a counter, and return its new value.
@@ -143,7 +145,8 @@ impl Meter for Budget {
         self.charge_work(bytes)
     }
 
-    fn record_clock_change(&self, distance_ns: impl FnOnce() -> Option<i64>) {
+    fn record_clock_change(&self, distance_ns: impl FnOnce() -> Option<i64>) -> bool {
         self.clock_change.set(distance_ns());
+        self.reads_time.get()
     }
 }

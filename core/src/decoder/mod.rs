@@ -365,7 +365,7 @@ impl Run<'_> {
             .map_err(|fault| Failure::Refused(fault.into()))?;
         if shape.is_unrelated(&value) {
             return Err(Failure::Skipped(
-                "it has none of the fields of the schema".into(),
+                "it has none of the fields of the schema, whose letter case matters".into(),
             ));
         }
         reading.key = key?.or(reading.key.take());
@@ -389,10 +389,13 @@ impl Run<'_> {
     fn read_time(&self, scope: &Item, reading: &mut Reading) -> Result<(), Failure> {
         let time = self.decoder.time.as_ref();
         self.budget.clock_change.set(None);
-        reading.time = evaluate(time, scope, self.budget, |time| match time {
+        self.budget.reads_time.set(true);
+        let time = evaluate(time, scope, self.budget, |time| match time {
             Value::Int(ns) => Ok(*ns),
             _ => Err("the time is null"),
-        })?;
+        });
+        self.budget.reads_time.set(false);
+        reading.time = time?;
         reading.clock_change = self.budget.clock_change.get();
         Ok(())
     }

@@ -23,6 +23,12 @@ const MANY: usize = usize::MAX;
 pub(super) fn named(name: &str) -> Option<(RangeInclusive<usize>, Function)> {
     Some(match name {
         "sqrt" => (1..=1, sqrt),
+        "sin" => (1..=1, |a| Ok(Value::Float(number(&a[0])?.float().sin()))),
+        "cos" => (1..=1, |a| Ok(Value::Float(number(&a[0])?.float().cos()))),
+        "atan2" => (2..=2, |a| {
+            let (y, x) = (number(&a[0])?.float(), number(&a[1])?.float());
+            Ok(Value::Float(y.atan2(x)))
+        }),
         "floor" => (1..=1, |a| rounding::to_int(number(&a[0])?, Mode::Down)),
         "ceil" => (1..=1, |a| rounding::to_int(number(&a[0])?, Mode::Up)),
         "trunc" => (1..=1, |a| rounding::to_int(number(&a[0])?, Mode::Zero)),

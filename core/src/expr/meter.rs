@@ -17,8 +17,10 @@ pub(crate) trait Meter {
     fn reserve(&self, bytes: impl FnOnce() -> usize) -> Result<(), Fault>;
 
     /// Record that a local time was parsed. If clocks go back within hours of it, the function returns the distance
-    /// to its other occurrence, which is 0 if it occurs only once.
-    fn record_clock_change(&self, _distance_ns: impl FnOnce() -> Option<i64>) {}
+    /// to its other occurrence, which is 0 if it occurs only once. Return whether the caller chooses the occurrence.
+    fn record_clock_change(&self, _distance_ns: impl FnOnce() -> Option<i64>) -> bool {
+        false
+    }
 }
 
 /// The meter that measures nothing.

@@ -130,6 +130,9 @@ fn instant(
     )
 }
 
+/// How far a local time of the repeated hour may be ahead of its event.
+const AHEAD_NS_MAX: i128 = 5 * 60 * 1_000_000_000;
+
 fn in_zone(
     local: DateTime,
     zone: &TimeZone,
@@ -145,12 +148,18 @@ fn in_zone(
     let mut instants = [earlier, later].map(Timestamp::as_nanosecond);
     instants.sort_by_key(|ns| ns.abs_diff(near_ns.into()));
     let [closer, other] = instants;
-    meter.record_clock_change(|| {
+    let is_chosen_later = meter.record_clock_change(|| {
         let before = zone.to_offset(earlier.checked_sub(AROUND_CHANGE).ok()?);
         let after = zone.to_offset(later.checked_add(AROUND_CHANGE).ok()?);
         i64::try_from(other - closer)
             .ok()
             .filter(|_| before > after)
     });
-    Ok(closer)
+    let age = i128::from(near_ns) - closer;
+    let is_recent = (-AHEAD_NS_MAX..(other - closer).abs() / 2).contains(&age);
+    if closer == other || is_chosen_later || is_recent {
+        Ok(closer)
+    } else {
+        Err("the local time occurs twice, and its event is not shortly after either; use an offset")
+    }
 }

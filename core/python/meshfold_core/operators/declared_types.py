@@ -44,7 +44,23 @@ _ACCEPTED: Final[dict[str, tuple[_Kind, ...]]] = {
     "condition": ("bool",),
     "scalar": ("number", "bool", "string"),
 }
-_ON_NUMBERS: Final = ("-", "/", "//", "%", "**", "neg", "abs", "sqrt", "floor", "ceil", "trunc", "fmod")
+_ON_NUMBERS: Final = (
+    "-",
+    "/",
+    "//",
+    "%",
+    "**",
+    "neg",
+    "abs",
+    "sqrt",
+    "sin",
+    "cos",
+    "atan2",
+    "floor",
+    "ceil",
+    "trunc",
+    "fmod",
+)
 _ORDERING: Final = ("<", "<=", ">", ">=")
 #: The aggregates that are 0 without values, and those that continue from the window before an empty one.
 _TOTALS: Final = ("count", "sum")

@@ -28,6 +28,8 @@ FUNCTIONS: Final[dict[str, tuple[int, float]]] = {
     **dict.fromkeys(("to_json", "from_json", "type_of"), (1, 1)),
     **dict.fromkeys(("sum", "product", "mean", "median", "std", "concat", "first", "last", "tail"), (1, 1)),
     **dict.fromkeys(("contains", "starts_with", "ends_with", "fmod", "merge", "bit", "extract"), (2, 2)),
+    **dict.fromkeys(("sin", "cos"), (1, 1)),
+    "atan2": (2, 2),
     "min": (1, 2),
     "max": (1, 2),
     "to_int": (1, 2),

@@ -202,6 +202,18 @@ class Expr:
         """The square root. A negative number fails the event."""
         return self._op("sqrt")
 
+    def sin(self) -> Expr:
+        """The sine of an angle in radians."""
+        return self._op("sin")
+
+    def cos(self) -> Expr:
+        """The cosine of an angle in radians."""
+        return self._op("cos")
+
+    def atan2(self, x: Operand) -> Expr:
+        """The angle of the point with this y and that x, in radians from -pi to pi."""
+        return self._op("atan2", x)
+
     def floor(self) -> Expr:
         """The greatest int that is not above the number."""
         return self._op("floor")
