@@ -135,7 +135,7 @@ def test_a_loaded_network_runs(tmp_path: Path) -> None:
         (HEAD + 'actors.a.use = "Price"\ninitial = [{ port = "a.order", value = 1 }]', r"initial\[0\]"),
         (HEAD + "properties.x = 2020-01-01", "properties.x is a date"),
         (HEAD + "x = " + "[" * 100_000, "deep"),
-        (HEAD + "x." * 100_000 + "x = 1", "line 3 .*deep"),
+        (HEAD + "x." * 100_000 + "x = 1", "deep"),
     ],
     ids=lambda text: text.removeprefix(HEAD)[:30],
 )

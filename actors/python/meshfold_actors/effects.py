@@ -1,6 +1,5 @@
 """The allowlist for the side effects of actors."""
 
-import io
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -11,6 +10,7 @@ from urllib.parse import urlsplit
 
 from meshfold_core.errors import EffectDenied, WiringError
 from meshfold_core.folder import Folder, open_to_read
+from meshfold_core.text import NotText, decode_text
 
 __all__ = ("Effects", "read_secret", "split_address", "split_secret", "split_url")
 
@@ -260,11 +260,11 @@ def read_secret(place: Path | str) -> str:
         if isinstance(place, str):
             text = os.environ[place]
         else:
-            with io.TextIOWrapper(open_to_read(place), "utf-8") as file:
-                text = file.read()
-    except (KeyError, OSError, UnicodeError) as error:
+            with open_to_read(place) as file:
+                text = decode_text(file.read()).replace("\r\n", "\n")
+    except (KeyError, OSError, NotText) as error:
         what = f"the secret {place!s:.300} cannot be read ({type(error).__name__})"
-        raise WiringError(what, fix="provide it as text", item="secret") from None
+        raise WiringError(what, fix="provide it as text in UTF-8", item="secret") from None
     return text.rstrip("\r\n")
 
 

@@ -1,7 +1,6 @@
 """A source that polls a URL, with pages and a cursor."""
 
 import asyncio
-import contextlib
 import time
 import zlib
 from collections import deque
@@ -29,6 +28,7 @@ from meshfold_core.durations import Duration, positive_ns
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
 from meshfold_core.record_codec import Codec
+from meshfold_core.text import NotText, decode_text
 
 __all__ = ("HttpSource",)
 
@@ -260,8 +260,12 @@ class HttpSource:
             return []
         body = response.body
         if response.charset != "utf-8":
-            with contextlib.suppress(LookupError, UnicodeError):
-                body = body.decode(response.charset).encode()
+            try:
+                body = decode_text(body, response.charset).encode()
+            except (LookupError, NotText) as error:
+                raise ConnectionError(
+                    f"a response does not have the charset that it states: {error}"
+                ) from None
         headers = list(response.headers.items())
         # A poll that finds nothing new is no reason for a warning.
         items = self._decoder.decode(

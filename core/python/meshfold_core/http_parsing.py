@@ -12,7 +12,7 @@ __all__ = ("charset_of", "make_h11_linear")
 #: looked up. The parser in `email` is not used, because it takes quadratic time, too.
 _CHARSET: Final = re.compile(
     r'; *+charset *+= *+"?('
-    r"iso[-_]?8859[-_][0-9]{1,2}|latin-?[0-9]|(?:windows-|cp|ibm)[0-9]{3,4}|utf-(?:16|32)(?:-?[bl]e)?"
+    r"iso[-_]?8859[-_][0-9]{1,2}|latin-?[0-9]|(?:windows-|cp|ibm)[0-9]{3,4}|utf-16(?:-?[bl]e)?"
     r"|koi8-[ru]|shift[-_]jis|euc-(?:jp|kr)|iso-2022-jp|gb(?:k|2312|18030)|big5|tis-620"
     r')"? *+(?:;|$)'
 )

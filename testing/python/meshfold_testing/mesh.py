@@ -18,6 +18,7 @@ import msgspec
 
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.model.arguments import check_choice
+from meshfold_core.text import decode_text
 from meshfold_mesh.member.config.settings import load_settings
 from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
@@ -606,7 +607,7 @@ class SimulatedMesh:
         :param rules: the content of a `rules.toml`, or its `Path`. Gateway files are read beside that path
         :raises CommandFailed: if the rules are not valid, or an online gateway rejects its file
         """
-        text = rules if isinstance(rules, str) else rules.read_text()  # noqa: ASYNC240 - time is simulated
+        text = rules if isinstance(rules, str) else decode_text(rules.read_bytes())  # noqa: ASYNC240 - time is simulated
         path = self.root_key.with_name("rules") / "rules.toml"
         path.parent.mkdir(exist_ok=True)
         if isinstance(rules, Path):

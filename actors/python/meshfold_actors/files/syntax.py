@@ -9,7 +9,6 @@ import json
 import os
 import re
 import stat
-import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
@@ -18,6 +17,8 @@ import msgspec
 
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.files import sync_path
+from meshfold_core.text import decode_text
+from meshfold_core.toml import parse_toml
 
 __all__ = ("FILE_BYTES_MAX", "Syntax", "convert", "located", "parse", "read_file", "syntax_of", "write_file")
 
@@ -25,11 +26,6 @@ Syntax: TypeAlias = Literal["toml", "json"]
 
 FILE_BYTES_MAX: Final = 64 * 1024 * 1024
 DEPTH_MAX: Final = 64
-#: A dotted key with too many parts. The TOML parser needs quadratic time and memory for it.
-_LONG_KEY: Final = re.compile(
-    rf"""(?:^|[{{,\[])(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){{{DEPTH_MAX}}}""",
-    re.MULTILINE,
-)
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
@@ -90,17 +86,11 @@ def parse(data: bytes | str, syntax: Syntax, name: str) -> dict[str, Any]:
             f"{name} has more than {FILE_BYTES_MAX} bytes", fix="check that this is the right file", item=name
         )
     try:
-        text = data if isinstance(data, str) else data.decode("utf-8-sig")
-        if syntax == "toml" and (long := _LONG_KEY.search(text)):
-            line = text.count("\n", 0, long.start()) + 1
-            raise ValueError(f"the key at line {line} is more than {DEPTH_MAX} levels deep")
-        document = tomllib.loads(text) if syntax == "toml" else json.loads(text, object_pairs_hook=_unique)
+        text = data if isinstance(data, str) else decode_text(data)
+        document = parse_toml(text) if syntax == "toml" else json.loads(text, object_pairs_hook=_unique)
         if not isinstance(document, dict):
             raise WiringError(f"{name}: line 1 does not begin an object", item=name)
         _check(document, [])
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        raise WiringError(f"{name}: line {line} is not UTF-8 text", item=name) from None
     except RecursionError:
         raise WiringError(f"{name} is more than {DEPTH_MAX} levels deep", item=name) from None
     except ValueError as error:

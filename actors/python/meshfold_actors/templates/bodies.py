@@ -9,6 +9,7 @@ from urllib.parse import quote
 import msgspec
 
 from meshfold_core.http_parsing import charset_of
+from meshfold_core.text import decode_text
 from meshfold_native import check_json
 
 if TYPE_CHECKING:
@@ -62,7 +63,8 @@ def fill_url(url: str, event: Callable[[], Event[Any]]) -> str:
 def read_body(data: bytes, content_type: str, *, strict: bool) -> Any:
     """Return a body as JSON if its content type says so, or as a string, or else as `{"base64": ...}`.
 
-    :raises ValueError: with `strict`, if it should be JSON and is not
+    :raises ValueError: if it does not have the charset that it states. With `strict`, also if it should be
+        JSON and is not
     """
     content_type = content_type.partition(",")[0].lower().replace("\t", " ")
     if data and content_type.partition(";")[0].rstrip().endswith(("/json", "+json")):
@@ -70,9 +72,14 @@ def read_body(data: bytes, content_type: str, *, strict: bool) -> Any:
             # As a field of an event, the body is one level deeper.
             check_json(b"[%b]" % data)
             return msgspec.json.decode(data)
+    if (charset := charset_of(content_type)) != "utf-8":
+        try:
+            return decode_text(data, charset)
+        except LookupError as error:
+            raise ValueError(str(error)) from None
     try:
-        return data.decode(charset_of(content_type))
-    except ValueError, LookupError:
+        return data.decode()
+    except UnicodeDecodeError:
         return {"base64": base64.b64encode(data).decode()}
 
 

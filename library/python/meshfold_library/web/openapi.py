@@ -20,6 +20,7 @@ from meshfold_actors.templates.bodies import read_body
 from meshfold_actors.templates.http_client import NO_RESPONSE, HttpClient
 from meshfold_actors.tick import Tick
 from meshfold_core.errors import WiringError
+from meshfold_core.text import decode_text
 from meshfold_library.parameters import VALUE_BYTES_MAX, Hertz, Seconds, Secret, Settings, effects_of
 from meshfold_library.web.operation import Operation, Request, without_secret
 
@@ -83,7 +84,7 @@ class OpenApi(Actor):
         path = self.config.document
         try:
             decode = msgspec.json.decode if path.endswith(".json") else msgspec.yaml.decode
-            return Operation(decode(effects_of(self).read_config(path)), self.config.operation)
+            return Operation(decode(decode_text(effects_of(self).read_config(path))), self.config.operation)
         except (OSError, LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError) as error:
             raise WiringError(
                 f"{path} cannot be used: {error!s:.400}",

@@ -13,6 +13,7 @@ from typing import Final
 
 from meshfold_core.errors import ConfigError, StoreUnavailable
 from meshfold_core.files import replace_file
+from meshfold_core.text import NotText, decode_text
 
 __all__ = (
     "FileWriter",
@@ -90,16 +91,14 @@ def read_named(path: Path, bytes_max: int, item: str, *, fix: str = "") -> bytes
 
 
 def read_named_text(path: Path, bytes_max: int, item: str) -> str:
-    """Return the content of a UTF-8 text file.
+    """Return the content of a text file: UTF-8, or UTF-16 with a byte order mark.
 
     :raises ConfigError: the same as for `read_named`, and if it is not UTF-8
     """
-    raw = read_named(path, bytes_max, item)
     try:
-        return raw.decode()
-    except UnicodeDecodeError as error:
-        line = raw[: error.start].count(b"\n") + 1
-        raise ConfigError(f"{path}:{line}: this is not UTF-8 text", item=item) from None
+        return decode_text(read_named(path, bytes_max, item))
+    except NotText as error:
+        raise ConfigError(f"{path}:{error.line}: this is not UTF-8 text", item=item) from None
 
 
 def write_private(path: Path, data: bytes) -> None:

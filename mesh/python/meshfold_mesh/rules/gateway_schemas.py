@@ -6,7 +6,6 @@ Only gateways validate these files, so whatever cannot be read here is omitted.
 import contextlib
 import json
 import re
-import tomllib
 from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any, Final
@@ -14,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.model.address import Address, is_placeholder
+from meshfold_core.toml import parse_toml
 from meshfold_mesh.protocol.declarations import SchemaNotation
 from meshfold_mesh.rules.gateways import VARIABLE_NAME
 from meshfold_mesh.rules.roles import MeshRules
@@ -56,7 +56,7 @@ class GatewaySchemas:
 
 def _published(path: str, text: str) -> Iterator[tuple[list[str], SchemaNotation]]:
     """Yield the parts of each address, with `*` for what differs between nodes, and its schema."""
-    parse = json.loads if path.lower().endswith(".json") else tomllib.loads
+    parse = json.loads if path.lower().endswith(".json") else parse_toml
     try:
         file = msgspec.convert(parse(text.removeprefix("\ufeff")), _File)
     except ValueError, RecursionError, msgspec.ValidationError:

@@ -4,8 +4,9 @@ The standard library's parser reports lines only for syntax errors.
 """
 
 import bisect
-import tomllib
 from typing import Any
+
+from meshfold_core.toml import NotToml, parse_toml
 
 __all__ = ("Place", "line_of")
 
@@ -21,8 +22,8 @@ def line_of(text: str, place: Place) -> int:
         """Parse the longest valid prefix of at most `count` lines."""
         while True:
             try:
-                return count, tomllib.loads("\n".join(lines[:count]) + "\n")
-            except tomllib.TOMLDecodeError:
+                return count, parse_toml("\n".join(lines[:count]) + "\n")
+            except NotToml:
                 count -= 1
 
     last = bisect.bisect_left(

@@ -1,13 +1,13 @@
 """Parses `rules.toml`. Every error names its line."""
 
 import re
-import tomllib
 from dataclasses import replace
 from datetime import UTC, date, datetime
 from typing import Any, Final
 
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.registry import Action
+from meshfold_core.toml import NotToml, parse_toml
 from meshfold_mesh.base.durations import parse_duration
 from meshfold_mesh.base.sizes import parse_size
 from meshfold_mesh.protocol.limits import LINK_LIMITS, ROLE_LIMITS
@@ -63,17 +63,15 @@ def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
             item=source,
         )
     try:
-        document = tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        located = re.search(r"at line (\d+)", str(error))
-        line = located[1] if located else text.rstrip().count("\n") + 1
-        raise ConfigError(f"{source}:{line}: this is not TOML: {error}", item=source) from None
+        document = parse_toml(text)
+    except NotToml as error:
+        raise ConfigError(f"{source}:{error.line}: this is not TOML: {error}", item=source) from None
     return _Parser(text, source).rules(document)
 
 
 def is_blank(text: str) -> bool:
     """Return whether valid rules have nothing but comments and white space."""
-    return not tomllib.loads(text)
+    return not parse_toml(text)
 
 
 class _Parser(Document):

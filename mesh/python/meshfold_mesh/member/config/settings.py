@@ -16,7 +16,6 @@ import functools
 import math
 import os
 import re
-import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -26,6 +25,7 @@ import msgspec
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import ConfigError, WiringError
 from meshfold_core.logs import get_logger
+from meshfold_core.toml import NotToml, parse_toml
 from meshfold_mesh.base.files import read_named_text
 from meshfold_mesh.base.folders import is_trusted
 from meshfold_mesh.base.shutdown import SHUTDOWN_TIMEOUT_S
@@ -379,16 +379,14 @@ def _read(path: Path) -> dict[str, Any]:
             f"{path}:1: the file is empty", fix="write [node] into it, or remove it", item=str(path)
         )
     try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        match = re.search(r"at line (\d+)", str(error))
-        line = int(match[1]) if match else text.count("\n") + 1
-        raise ConfigError(f"{path}:{line}: {error}", item=str(path)) from None
+        return parse_toml(text)
+    except NotToml as error:
+        raise ConfigError(f"{path}:{error.line}: {error}", item=str(path)) from None
 
 
 def _line_of(path: Path, key: str) -> int:
     """Return the line in which a key occurs first."""
-    for number, line in enumerate(path.read_text().splitlines(), 1):
+    for number, line in enumerate(read_named_text(path, FILE_BYTES_MAX, str(path)).splitlines(), 1):
         if re.match(rf"\s*\[?\s*{re.escape(key)}\b", line):
             return number
     return 1
