@@ -31,6 +31,13 @@ class _Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pass
 
 
+class SetpointsFrom(_Entry, frozen=True):
+    """The route whose events become setpoints, and the age from which an event is no longer written."""
+
+    route: str
+    max_age: str | float
+
+
 class SourceEntry(_Entry, frozen=True, kw_only=True):
     """The arguments of `Node.source`.
 
@@ -51,6 +58,7 @@ class SourceEntry(_Entry, frozen=True, kw_only=True):
     ids_max: int | None = None
     max_age: str | float | None = None
     setpoints: str | None = None
+    setpoints_from: SetpointsFrom | None = None
 
 
 class SinkEntry(_Entry, frozen=True, kw_only=True):
@@ -92,6 +100,11 @@ class GatewayDocument(msgspec.Struct, frozen=True):
     failover: bool
     #: the arguments of `HttpApi`, and optionally `connection`
     api: dict[str, Any] | None
+
+    @property
+    def written(self) -> set[str]:
+        """The names of the routes and ports into which its sources and connections lead."""
+        return {own.into for own in self.sources.values()} | {link.sink for link in self.network.connections}
 
 
 def is_gateway(file: Path) -> bool:

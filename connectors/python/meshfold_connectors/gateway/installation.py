@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from meshfold_connectors.gateway.plan import Plan, PlannedConnector
+from meshfold_connectors.gateway.setpoint_follower import SetpointFollower
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Backoff, all_of
 from meshfold_core.errors import MeshfoldError, TransportTimeout
@@ -34,6 +35,7 @@ class Installation:
         self._node = node
         self._actors: Consumer | None = None
         self._connectors: dict[str, tuple[PlannedConnector, Bridge | Consumer]] = {}
+        self._followers: dict[str, SetpointFollower] = {}
         self._api = Scope("gateway")
         self._api_identity: object = None
 
@@ -108,6 +110,7 @@ class Installation:
             for name, (planned, _) in self._connectors.items()
             if name not in staying or staying[name].identity != planned.identity
         ]
+        await all_of([self._followers.pop(name).close() for name in leaving if name in self._followers])
         await all_of([self._connectors.pop(name)[1].close() for name in leaving])
 
     def start_connectors(self, plan: Plan) -> None:
@@ -121,6 +124,8 @@ class Installation:
             else:
                 run = self._node.sink(name, planned.connector, of=planned.route, **planned.options)
             self._connectors[name] = planned, run
+            if planned.followed is not None:
+                self._followers[name] = SetpointFollower(self._node, name, planned.followed)
 
     async def change(self, before: Plan, after: Plan) -> None:
         """Switch from one plan to another. After an error, the first one runs again."""

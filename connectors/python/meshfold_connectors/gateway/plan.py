@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import msgspec
 from msgspec import structs
@@ -33,6 +33,8 @@ from meshfold_connectors.gateway.document import GatewayDocument, SinkEntry, Sou
 from meshfold_connectors.gateway.guarded_effects import GuardedEffects
 from meshfold_connectors.gateway.loops import LoopCheck
 from meshfold_connectors.gateway.referenced_files import Bundle, ReferencedFiles
+from meshfold_connectors.gateway.setpoint_follower import FollowedRoute
+from meshfold_core.durations import positive_ns
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks
@@ -54,6 +56,8 @@ if TYPE_CHECKING:
 from meshfold_mesh.rules.verbs import spell
 
 __all__ = ("GatewayEnvironment", "Plan", "PlannedConnector")
+
+_NOT_OPTIONS: Final = ("use", "connection", "config", "into", "of", "allow_loop", "setpoints_from")
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +100,7 @@ class PlannedConnector(NamedTuple):
     options: dict[str, Any]
     #: equal in two versions of a file only if the connector can keep running unchanged
     identity: object
+    followed: FollowedRoute | None = None
 
 
 class Plan:
@@ -273,8 +278,7 @@ class Plan:
         self.routes[name] = route
 
     def _require_only_readers(self, name: str) -> None:
-        written = {link.sink for link in self.document.network.connections}
-        if name in written or name in (source.into for source in self.document.sources.values()):
+        if name in self.document.written:
             raise WiringError(
                 "a route of another site can only be read",
                 fix="publish on a route of this site, and add that to `sends` of the link",
@@ -307,7 +311,7 @@ class Plan:
         options = {
             option: given
             for option, given in structs.asdict(entry).items()
-            if given is not None and option not in ("use", "connection", "config", "into", "of", "allow_loop")
+            if given is not None and option not in _NOT_OPTIONS
         }
         options |= {limit: None for limit in ("ahead_max", "behind_max") if options.get(limit) is False}
         if address := options.get("setpoints"):
@@ -328,7 +332,21 @@ class Plan:
         self._declared[name] = connector
         if self._environment.replace_connector is not None:
             connector = self._environment.replace_connector(kind, name, connector)
-        self.connectors[name] = PlannedConnector(kind, connector, route, options, (entry, route, digests))
+        followed = self._followed(entry, options.get("setpoints")) if isinstance(entry, SourceEntry) else None
+        identity = entry, route, digests, followed
+        self.connectors[name] = PlannedConnector(kind, connector, route, options, identity, followed)
+
+    def _followed(self, entry: SourceEntry, binding: WriteBinding[Any, Any] | None) -> FollowedRoute | None:
+        if (given := entry.setpoints_from) is None:
+            return None
+        route = self._route(given.route)
+        if binding is None or entry.failover or route.placeholders or isinstance(route, SchemalessRoute):
+            raise WiringError(
+                "setpoints_from needs `setpoints`, a source without failover, and a route with a schema and"
+                " without placeholders",
+                item="setpoints_from",
+            )
+        return FollowedRoute(route, positive_ns(given.max_age, "setpoints_from.max_age"), binding.request)
 
     def _check_loops(self) -> None:
         loops = LoopCheck(self.document, self.routes, self._declared)
@@ -345,6 +363,13 @@ class Plan:
         self.api = api if self._environment.replace_connector is None else None
 
     def _require_free(self, binding: WriteBinding[Any, Any], address: str) -> None:
+        for name, route in self.routes.items():
+            if route.address == binding.state.address and name in self.document.written:
+                raise WiringError(
+                    f"routes.{name} has the address of these setpoints, but its events are not written",
+                    fix=f'change it, and add setpoints_from = {{ route = "{name}", max_age = "10s" }}',
+                    item="setpoints",
+                )
         for name, planned in self.connectors.items():
             other = planned.options.get("setpoints")
             if other is not None and other.request.address == binding.request.address:
@@ -515,6 +540,7 @@ class Plan:
         own = {route.address for route in (*self.written.values(), *self._beside_sources())}
         names = {link.source for link in self.links} | {sink.of for sink in self.document.sinks.values()}
         names.update(self.public)
+        names.update(own.setpoints_from.route for own in self.document.sources.values() if own.setpoints_from)
         return [route for name, route in self.routes.items() if name in names and route.address not in own]
 
     @property
@@ -553,6 +579,8 @@ class Plan:
         owned = [*self.written.values(), *self._beside_sources()]
         bindings = (planned.options.get("setpoints") for planned in connectors.values())
         read = [*self.inputs, *(planned.route for planned in connectors.values() if planned.kind == "sink")]
+        followed = [planned.followed for planned in connectors.values() if planned.followed]
+        read += [own.route for own in followed]
         if self.document.api is not None:
             read += [route for route in self.routes.values() if route not in owned]
         with_failover = [name for name, planned in connectors.items() if planned.options["failover"]]
@@ -560,6 +588,7 @@ class Plan:
             "publishes": [spell(route.addr.pattern) for route in owned],
             "reads": [spell(route.addr.pattern) for route in read],
             "serves": [spell(binding.request.addr.pattern) for binding in bindings if binding],
+            "calls": [spell(own.request.addr.pattern) for own in followed],
             "leads": [election_of(name) for name in with_failover if connectors[name].kind == "source"],
             "runs": [name for name in with_failover if connectors[name].kind == "sink"]
             + ([self.consumer_name] if self.has_consumer and self.failover else []),
