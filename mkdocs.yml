@@ -135,6 +135,7 @@ nav:
       - reference/remote-calls.md
       - reference/connectors.md
       - reference/messages.md
+      - reference/tables.md
       - reference/http-api.md
       - reference/links.md
       - reference/metrics.md

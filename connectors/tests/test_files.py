@@ -17,8 +17,9 @@ import pytest
 from connectors.tests.support.direct import declared
 from meshfold.connectors import FileSource, Reading, Setup, Source
 from meshfold.connectors.conformance import SourceConformance
-from meshfold_connectors import file_rows, file_source, file_tracker
-from meshfold_connectors.file_rows import RowFormat, RowParser
+from meshfold_connectors import file_source, file_tracker
+from meshfold_connectors.tables import header
+from meshfold_connectors.tables.rows import ROW_BYTES_MAX, RowFormat, RowParser
 from meshfold_core.errors import ConfigError
 
 
@@ -269,7 +270,7 @@ async def test_a_last_row_without_an_end_waits_and_is_reported(follower: Followe
     await follower.open(complete_after="2s")
     assert await follower.settle() == [2]
     append(path, "5\n6\n")
-    assert await follower.poll() == ["a row of log is invalid: it is the rest of an earlier row", 6]
+    assert await follower.poll() == ["log, line 2: it is the rest of an earlier row", 6]
 
 
 async def test_since_now_skips_only_the_rows_of_the_first_start(follower: Follower) -> None:
@@ -284,9 +285,7 @@ async def test_since_now_skips_only_the_rows_of_the_first_start(follower: Follow
 
 async def test_a_long_line_links_and_holes_hide_no_other_row(follower: Follower) -> None:
     (follower.folder / "link").symlink_to(follower.folder / "log")
-    append(
-        follower.folder / "log", b"\0" * (3 << 20) + b"1\n" + b"2" * (3 * file_rows.ROW_BYTES_MAX) + b"\n3\n"
-    )
+    append(follower.folder / "log", b"\0" * (3 << 20) + b"1\n" + b"2" * (3 * ROW_BYTES_MAX) + b"\n3\n")
     await follower.open()
     values = await follower.poll()
     assert [value for value in values if isinstance(value, int)] == [1, 3] and len(values) > 2
@@ -310,11 +309,11 @@ GERMAN: dict[str, Any] = {"delimiter": ";", "decimal_comma": ["value"]}
         ),
         (b'name,value\n"a ""b""\nc",\n', {}, [{"name": 'a "b"\nc', "value": None}]),
         (b'name,value\na\n"b"c,1\n\xff,1\na,1,2\nd,2\n', {}, [str, str, str, str, {"name": "d", "value": 2}]),
-        (b"name;value\n4.711;4.711\n", GERMAN, [{"name": "4.711", "value": 4711}]),
+        (b"name;value\n4.711;4.711,0\na;4.711\n", GERMAN, [{"name": "4.711", "value": 4711}, str]),
         (b'name,value\r"a\rb",1\rc,2\r', {}, [{"name": "a\rb", "value": 1}, {"name": "c", "value": 2}]),
         ("name;value\rgröße;1234,5\r".encode("utf-16"), GERMAN, [ROW]),
         ("a\r\nb\r\nname;value\r\ngröße;1234,5\r\n".encode("utf-16"), GERMAN | {"skip_lines": 2}, [ROW]),
-        (b"name,value,value\na,1,2\n", {}, [str]),
+        (b"name,value,value\na,1,2\n", {}, []),
     ],
 )
 async def test_the_dialects_of_csv(
@@ -473,6 +472,6 @@ def test_the_rows_below_a_wide_header_do_not_each_read_it() -> None:
             return super().__iter__()
 
     form = RowFormat(True, "utf-8", 0, Columns(map(str, range(1000))), ",", (), ())
-    rows = RowParser(form, b"a\n").rows(b"a\n" * 100, b"", is_final=False, is_stuck=False)
+    rows = RowParser(form, b"a\n", header.Columns()).rows(b"a\n" * 100, b"", is_final=False, is_stuck=False)
     assert [row.error for row in rows] == ["it has 1 columns instead of 1000"] * 100
     assert reads < 10

@@ -19,7 +19,7 @@ from meshfold.connectors import (
 )
 from meshfold.core.errors import ConfigError
 from meshfold_connectors.modbus_blocks import blocks_of
-from meshfold_connectors.modbus_tags import read_tags
+from meshfold_connectors.modbus_tag_list import read_tags
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,6 @@
 """Loads a DBC file, and decodes CAN frames with it. This module does no I/O on a bus."""
 
-import codecs
 import contextlib
-import io
 import math
 import re
 import struct
@@ -13,8 +11,10 @@ import cantools
 from cantools.errors import Error
 
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
+from meshfold_connectors.scaling import scaler
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Reading
+from meshfold_core.text import NotText, decode_text
 
 __all__ = ("SignalDatabase",)
 
@@ -37,10 +37,10 @@ class SignalDatabase:
 
     def __init__(self, dbc: PathSetting, names: Sequence[str] | None, *, j1939: bool | None) -> None:
         try:
-            data = AllowedPath.of(dbc).read().removeprefix(codecs.BOM_UTF8)
-            text = io.TextIOWrapper(io.BytesIO(data), "cp1252", "replace").read()
+            # Only comments and units, which are not used, can be outside of ASCII. Latin-1 accepts all bytes.
+            text = re.sub(r"\r\n?", "\n", decode_text(AllowedPath.of(dbc).read(), "latin-1"))
             messages = _load(text).messages
-        except (OSError, Error) as error:
+        except (OSError, NotText, Error) as error:
             reason = getattr(error, "strerror", None) or str(error)
             raise ConfigError(f"cannot read {dbc}: {reason:.300}", item="dbc") from None
         known = {message.name for message in messages}
@@ -85,6 +85,8 @@ class SignalDatabase:
                 readings.append(Reading(None, key, time_ns, quality="bad", reason=reason))
                 continue
             value = signal.raw_to_scaled(raw, decode_choices=False)
+            if isinstance(value, float):
+                value = scaler(signal.scale, signal.offset)(raw)
             reading = Reading(value, key, time_ns, raw=data)
             if group and _is_reserved(signal, raw):
                 reading.quality = "bad"

@@ -40,6 +40,7 @@ class MessageDecoder:
             raise ConfigError(error.what, fix=error.fix, item="fields") from None
         except ValueError as error:
             raise ConfigError(f"fields is not valid: {error}", item="fields") from None
+        self.fields = parsed
         self._settings = parsed.settings
         self._used_fields = frozenset[str]() if "value" in parsed.settings else parsed.used_fields
         self._unknown_fields: set[str] = set()

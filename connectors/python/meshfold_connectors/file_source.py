@@ -11,7 +11,6 @@ from typing import Any, BinaryIO, Final, Literal
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
 from meshfold_connectors.decoder import READ_BYTES_MAX, MessageDecoder
 from meshfold_connectors.endpoint import Reach
-from meshfold_connectors.file_rows import ROW_BYTES_MAX, Row, RowFormat, RowParser
 from meshfold_connectors.file_tracker import (
     ENDING_SPAN,
     FilePosition,
@@ -21,6 +20,9 @@ from meshfold_connectors.file_tracker import (
     identity_of,
 )
 from meshfold_connectors.reading_buffer import READ_MAX
+from meshfold_connectors.tables.columns import columns_of
+from meshfold_connectors.tables.header import Header
+from meshfold_connectors.tables.rows import ROW_BYTES_MAX, Row, RowFormat, RowParser
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.durations import Duration, positive_ns
 from meshfold_core.errors import ConfigError
@@ -63,17 +65,21 @@ class FileSource:
     :param pattern: their names, with wildcards as in a shell. `*/*.csv` and `**/*.csv` look in subfolders. At
         most 4,096 files may match
     :param format: with `lines`, each line is a message, such as a document of JSON Lines. With `csv`, each
-        record (RFC 4180) is an object with the names of the header. A row can have up to 1 MiB
+        record (RFC 4180) is an object with the names of the header: see `docs/reference/tables.md`. A row
+        can have up to 1 MiB
     :param fields: expressions that filter and convert rows into readings. See `docs/reference/messages.md`.
         `topic` has the parts of the file's path within the folder. By default, the whole row is the value
     :param key: the default key of the readings
     :param every: the interval at which it looks for changes, in seconds or as a string such as `"500ms"`
     :param since: with `now`, the first run skips the rows that exist already
     :param encoding: the encoding of files without a byte order mark, such as `latin-1` or `utf-16`
-    :param skip_lines: the number of lines at the start of each file that precede the header or the rows
+    :param skip_lines: the number of lines at the start of each file that precede the header or the rows. By
+        default, a title above the header of CSV is skipped
     :param columns: the names of the columns, for CSV files without a header
-    :param delimiter: the character between the columns
-    :param decimal_comma: the columns in which a cell such as `1.234,5` is the number 1234.5
+    :param delimiter: the character between the columns. By default, the header shows whether it is a comma,
+        a semicolon or a tab
+    :param decimal_comma: the columns in which a cell such as `1,234` has a decimal comma, if their other
+        cells do not show that
     :param null_values: the cells of CSV that are null, such as `["", "NA", "-999"]`. They are compared as
         text, without quotes and surrounding spaces. An empty cell is no number in any case
     :param complete_after: the last row needs no end of line once its file has not changed for this long
@@ -99,7 +105,7 @@ class FileSource:
         encoding: str = "utf-8",
         skip_lines: int = 0,
         columns: Sequence[str] | None = None,
-        delimiter: str = ",",
+        delimiter: str | None = None,
         decimal_comma: Sequence[str] = (),
         null_values: Sequence[str] = (),
         complete_after: Duration | None = None,
@@ -137,6 +143,11 @@ class FileSource:
         self._waiting: dict[str, tuple[object, float]] = {}
         #: by name: the offset of that row, and since when it is incomplete
         self._stuck: dict[str, tuple[int, float]] = {}
+        self._columns = columns_of(self._decoder.fields, setup.route.schema)
+        #: by name: what is wrong with the header of a file
+        self._header_problems: dict[str, str] = {}
+        #: by name: the inode of a file, an offset in it, and how many lines end before that
+        self._counted: dict[str, tuple[int, int, int]] = {}
         self._gap = ""
         await uninterrupted(asyncio.to_thread(self._begin))
 
@@ -175,9 +186,25 @@ class FileSource:
 
     def _readings_of(self, name: str, row: Row) -> list[Reading]:
         if row.error:
-            reason = f"a row of {name} is invalid: {row.error}"
+            reason = row.error + ("; set encoding" if row.is_garbled else "")
             return [Reading(key=self._key, quality="refused", reason=reason, raw=row.raw)]
-        return [] if row.message is None else self._decoder.decode(row.message, name, self._key)
+        if row.message is None:
+            return []
+        readings = self._decoder.decode(row.message, name, self._key)
+        if row.message.startswith(b"[{") and not self._decoder.fields.settings["each"]:
+            for reading in readings:
+                reading.reason += "; to split a list, set fields.each" * (reading.quality == "refused")
+        return readings
+
+    def _line_at(self, file: BinaryIO, position: FilePosition, parser: RowParser, offset: int) -> int:
+        """Return the number of the line that begins at an offset. Lines are counted only for errors."""
+        inode, at, lines = self._counted.get(position.name, (0, 0, 0))
+        if inode != position.inode or at > offset:
+            at = lines = 0
+        for begin in range(at, offset, ROW_BYTES_MAX):
+            lines += parser.count_lines(os.pread(file.fileno(), min(ROW_BYTES_MAX, offset - begin), begin))
+        self._counted[position.name] = position.inode, offset, lines
+        return lines + 1
 
     def _collect(self) -> list[Reading]:
         tracker = self._tracker
@@ -185,6 +212,9 @@ class FileSource:
         self._gap = tracker.scan(root, time.monotonic()) or self._gap
         self._waiting = {name: since for name, since in self._waiting.items() if name in tracker.positions}
         self._stuck = {name: since for name, since in self._stuck.items() if name in self._waiting}
+        for known in (self._header_problems, self._counted):
+            for name in known.keys() - tracker.positions.keys():
+                del known[name]
         self._endings = tracker.endings()
         items: list[Reading] = []
         usage = self._decoder.usage
@@ -206,10 +236,20 @@ class FileSource:
         return items
 
     def _parser(self, file: BinaryIO) -> RowParser:
-        parser = RowParser(self._form, os.pread(file.fileno(), 4096, 0))
-        if parser.rows_at is None:
-            parser = RowParser(self._form, os.pread(file.fileno(), HEADER_BYTES_MAX, 0))
-        return parser
+        return RowParser(self._form, os.pread(file.fileno(), HEADER_BYTES_MAX, 0), self._columns)
+
+    def _accepts(self, name: str, header: Header | None) -> bool:
+        """Check a header. A file that cannot be read stays unread, so other settings can still read it."""
+        if header is None:
+            return True
+        self._header_problems.pop(name, None)
+        if not header.is_usable:
+            advice = "encoding" if header.is_garbled else "fields, or skip_lines, columns or delimiter"
+            self._tracker.unreadable[name] = f"{header.problem}; set {advice}"
+            del self._waiting[name]
+        elif header.problem:
+            self._header_problems[name] = header.problem
+        return header.is_usable
 
     def _read_file(self, file: BinaryIO, position: FilePosition) -> list[Reading]:
         """Return the readings of the next rows of a file, and advance its position."""
@@ -222,7 +262,8 @@ class FileSource:
             self._stuck[name] = position.offset, now_s
         is_stuck = now_s - self._stuck[name][1] >= WAITING_S_MAX
         parser = self._parser(file)
-        if parser.rows_at is None or os.fstat(file.fileno()).st_ino != position.inode:
+        is_same = os.fstat(file.fileno()).st_ino == position.inode
+        if parser.rows_at is None or not is_same or not self._accepts(name, parser.header):
             return []
         start = max(position.offset, parser.rows_at)
         before = (
@@ -230,8 +271,7 @@ class FileSource:
             if start > parser.rows_at
             else b""
         )
-        if not before:
-            start = _after_zeros(file, start)
+        start = start if before else _after_zeros(file, start)
         data = os.pread(file.fileno(), 2 * ROW_BYTES_MAX, start)
         is_old = self._complete_s is not None and now_s - self._waiting[name][1] >= self._complete_s
         parsed = parser.rows(
@@ -245,6 +285,9 @@ class FileSource:
             readings = self._readings_of(name, row)
             for reading in readings:
                 reading.position = identity, offset
+                if reading.quality == "refused":
+                    line = self._line_at(file, position, parser, offset)
+                    reading.reason = f"{name}, line {line}: {reading.reason}"
             offset += len(row.raw)
             return readings
 
@@ -296,6 +339,11 @@ class FileSource:
             problems.report("files", f"files that cannot be read: {len(unreadable)}, such as {unreadable[0]}")
         else:
             problems.clear("files")
+        for name, problem in itertools.islice(self._header_problems.items(), 1):
+            fix = "correct the names in the file, in fields or in the schema"
+            problems.report("header", f"{name}: {problem}", severity="warning", fix=fix)
+        if not self._header_problems:
+            problems.clear("header")
         if waiting:
             text = f"the last row of {waiting[0]} has no end, so it is not read"
             problems.report(

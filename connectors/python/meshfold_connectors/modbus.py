@@ -21,7 +21,8 @@ from pymodbus.pdu import ModbusPdu, PDUexception
 from meshfold_connectors.allowed_path import PathSetting
 from meshfold_connectors.endpoint import Endpoint, Reach
 from meshfold_connectors.modbus_blocks import REGISTERS_MAX, Block, blocks_of
-from meshfold_connectors.modbus_tags import Tag, exponent_of, read_tags
+from meshfold_connectors.modbus_tag_list import read_tags
+from meshfold_connectors.modbus_tags import Tag, exponent_of
 from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_connectors.tls import Tls
 from meshfold_core.durations import Duration, positive_ns, to_seconds

@@ -3,20 +3,17 @@
 This module does no network I/O.
 """
 
-import csv
-import io
 import math
 import struct
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from meshfold_connectors.allowed_path import AllowedPath, PathSetting
-from meshfold_core.errors import ConfigError, Rejected
+from meshfold_connectors.scaling import scaler
+from meshfold_core.errors import Rejected
 
-__all__ = ("Tag", "exponent_of", "read_tags")
+__all__ = ("Tag", "exponent_of")
 
 _Address: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=65_535)] | None
 _TABLES: Final = ("holding", "input", "coil", "discrete")
@@ -159,6 +156,7 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         offset = self.offset
         bit = 0 if self.is_bit else self.bit
         is_scaled = self._is_scaled
+        scaled = scaler(scale, offset)
         exponent_index = None if self.exponent is None else self.exponent - first_address
 
         def convert(raw: Any, words: Sequence[int]) -> Any:
@@ -167,8 +165,8 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
             if bit is not None:
                 return bool(raw >> bit & 1)
             if exponent_index is not None:
-                raw = _shifted(raw, exponent_of(words[exponent_index]))
-            return raw * scale + offset if is_scaled else raw
+                return scaler(scale, offset, exponent_of(words[exponent_index]))(raw)
+            return scaled(raw) if is_scaled else raw
 
         return convert if missing or is_scaled or bit is not None else None
 
@@ -191,7 +189,7 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
             if value in (0, 1):
                 return struct.pack(self.format.format.upper(), bool(value) << (self.bit or 0))
         elif isinstance(value, int | float) and math.isfinite(value):
-            raw = _shifted((value - self.offset) / self.scale, -exponent) if self._is_scaled else value
+            raw = scaler(1, 0, -exponent)((value - self.offset) / self.scale) if self._is_scaled else value
             return self.format.pack(raw if "float" in (self.type or "") else round(raw))
         raise Rejected(f"{self.key} cannot have the value {value!r:.40}")
 
@@ -204,43 +202,8 @@ def exponent_of(word: int) -> int:
     return exponent
 
 
-def _shifted(number: float, exponent: int) -> float:
-    # 10 ** -1 is not exact, so 234 * 10 ** -1 would be 23.400000000000002.
-    return number * 10.0**exponent if exponent >= 0 else number / 10.0**-exponent
-
-
 def _text(raw: bytes) -> str:
     text = raw.partition(b"\0")[0].decode(errors="surrogateescape").rstrip()
     if not text.isprintable():
         raise ValueError(f"its registers are not printable UTF-8: {raw.hex():.64}")
     return text
-
-
-def read_tags(given: PathSetting | Sequence[Mapping[str, Any]]) -> dict[str, Tag]:
-    """Return tags by key, from a list or from a CSV file with their fields as its first line.
-
-    :raises ConfigError: if the file cannot be read, there is no tag, or one is invalid
-    """
-    rows = _csv_rows(AllowedPath.of(given)) if isinstance(given, PathSetting) else given
-    tags: list[Tag] = []
-    for number, row in enumerate(rows, 1):
-        try:
-            tags.append(msgspec.convert(row, Tag, strict=False))
-        except msgspec.ValidationError as error:
-            raise ConfigError(f"tag {number} is not valid: {error}", item="tags") from None
-    twice = [key for key, count in Counter(tag.key for tag in tags).items() if count > 1]
-    if twice or not tags:
-        raise ConfigError(f"the key {twice[0]} occurs twice" if twice else "there are no tags", item="tags")
-    return {tag.key: tag for tag in tags}
-
-
-def _csv_rows(path: AllowedPath) -> list[dict[str, Any]]:
-    try:
-        with io.StringIO(path.read().decode("utf-8-sig"), newline="") as file:
-            reader = csv.DictReader(file, skipinitialspace=True)
-            if "key" not in (reader.fieldnames or ()):
-                raise ConfigError(f"the first line of {path} has no column `key`", item="tags")
-            return [{str(name): cell for name, cell in row.items() if cell} for row in reader]
-    except (OSError, UnicodeError, csv.Error) as error:
-        reason = getattr(error, "strerror", None) or "it is not CSV in UTF-8"
-        raise ConfigError(f"cannot read {path}: {reason}", item="tags") from None

@@ -18,6 +18,7 @@ from asyncua.client.client import Client
 from asyncua.crypto.security_policies import SecurityPolicyBasic256Sha256
 from asyncua.crypto.uacrypto import CertProperties
 from asyncua.ua.attribute_ids import AttributeIds
+from asyncua.ua.node_ids import NodeIds
 from cryptography import x509
 
 from meshfold_connectors.allowed_path import AllowedPath
@@ -161,7 +162,7 @@ class OpcUa:
         self._missing = await self._browsed() | self._named
         self._subscription = await client.create_subscription(self._every_s * 1000, self)
         await self._subscription.subscribe_data_change(
-            client.get_node(ua.NodeIds.Server_ServerStatus_CurrentTime), sampling_interval=1000
+            client.get_node(NodeIds.Server_ServerStatus_CurrentTime), sampling_interval=1000
         )
         await self._subscribe()
         self._heard_s = time.monotonic()

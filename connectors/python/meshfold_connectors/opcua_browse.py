@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from asyncua import ua
+from asyncua.ua.node_ids import NodeIds
 
 from meshfold_connectors.opcua_ids import NodeName
 from meshfold_core.errors import ConfigError
@@ -14,7 +15,7 @@ __all__ = ("browse_variables",)
 BROWSED_MAX: Final = 20_000
 REQUEST_MAX: Final = 100
 #: The server's description of itself.
-_EXCLUDED: Final = (ua.NodeIds.Server, ua.NodeIds.TypesFolder, ua.NodeIds.ViewsFolder)
+_EXCLUDED: Final = (NodeIds.Server, NodeIds.TypesFolder, NodeIds.ViewsFolder)
 
 
 async def browse_variables(client: Any, root: Any, namespaces: Sequence[str]) -> dict[str, NodeName]:
@@ -53,7 +54,7 @@ async def browse_variables(client: Any, root: Any, namespaces: Sequence[str]) ->
 
 def _is_data(child: Any) -> bool:
     """Exclude methods, types, and the standard's properties, such as units and ranges."""
-    is_metadata = child.ReferenceTypeId == ua.NodeIds.HasProperty and not child.BrowseName.NamespaceIndex
+    is_metadata = child.ReferenceTypeId == NodeIds.HasProperty and not child.BrowseName.NamespaceIndex
     return child.NodeClass in (ua.NodeClass.Object, ua.NodeClass.Variable) and not is_metadata
 
 
@@ -65,7 +66,7 @@ async def _children(client: Any, nodes: Sequence[Any]) -> list[list[Any]]:
         ua.BrowseDescription(
             node,
             ua.BrowseDirection.Forward,
-            ua.NodeIds.HierarchicalReferences,
+            NodeIds.HierarchicalReferences,
             True,
             0,
             ua.BrowseResultMask.All,

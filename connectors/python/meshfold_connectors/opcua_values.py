@@ -17,6 +17,7 @@ from asyncua import ua
 from asyncua.common.utils import Buffer
 from asyncua.ua import ua_binary
 from asyncua.ua.attribute_ids import AttributeIds
+from asyncua.ua.node_ids import NodeIds
 
 __all__ = ("ServerTypes",)
 
@@ -86,10 +87,10 @@ class ServerTypes:
             return _Type(None)
         if node.NamespaceIndex == 0 and node.Identifier in range(1, _LAST_BUILT_IN + 1):
             return _Type(ua.VariantType(node.Identifier))
-        if node == ua.NodeIds.Enumeration:
+        if node == NodeIds.Enumeration:
             return _Type(ua.VariantType.Int32, names={})
         if node not in self._types:
-            parent = await self._type(await self._origin(node, ua.NodeIds.HasSubtype), depth + 1)
+            parent = await self._type(await self._origin(node, NodeIds.HasSubtype), depth + 1)
             self._types[node] = await self._subtype(node, parent)
         return self._types[node]
 
@@ -156,9 +157,7 @@ class ServerTypes:
         if encoding.is_null():
             return None
         if encoding not in self._of_encoding:
-            self._of_encoding[encoding] = await self._type(
-                await self._origin(encoding, ua.NodeIds.HasEncoding)
-            )
+            self._of_encoding[encoding] = await self._type(await self._origin(encoding, NodeIds.HasEncoding))
         kind = self._of_encoding[encoding]
         if kind is None or kind.definition is None:
             raise ValueError(f"the server has no DataTypeDefinition for the structure {encoding.to_string()}")

@@ -1,5 +1,6 @@
 """Compiles the `fields` of a source, or of the template `decode`, for the engine (`core/src/decoder`)."""
 
+import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal
 
@@ -74,6 +75,10 @@ class MessageFields:
         self._paths: list[list[Any]] = []
         texts = {name: getattr(fields, name) for name in ("where", "valid", "value", "key", "id", "time")}
         forms = {name: _parse(name, text) for name, text in texts.items() if text is not None}
+        #: by setting, such as `key` or `value.celsius`: the field of the item that is its whole expression
+        self.plain_fields = dict(_plain_fields(forms))
+        #: whether `time` is read without a unit or a format
+        self.reads_iso = not (fields.time_unit or fields.time_format)
         if fields.time or fields.time_unit or fields.time_format or fields.time_zone:
             forms["time"] = _instant(forms.get("time"), fields)
         if levels and "id" in forms and not any(map(_is_of_item, _parts(forms["id"]))):
@@ -125,6 +130,20 @@ def _parse(name: str, text: object) -> Any:
         return parse(text, _NAMES)
     except WiringError as error:
         raise WiringError(f"fields.{name} is {error.what}", fix=error.fix, **error.fields) from None
+
+
+def _plain_fields(forms: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for setting, form in forms.items():
+        match form, operation_of(form):
+            case (({"field": [str(name)]} | {"field": [0, str(name)]}), _):
+                yield setting, name
+            case _ if form == _NAMES["value"]:
+                yield setting, "value"
+            case _, ("object", parts):
+                pairs = itertools.batched(parts, 2, strict=True)
+                yield from _plain_fields({f"{setting}.{name}": inner for name, inner in pairs})
+            case _:
+                pass
 
 
 def _parts(form: Any) -> Iterator[Any]:
