@@ -80,6 +80,24 @@ OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("wrong", {"missing": "none"}, "refused a left join needs an interval"),
         ("extreme", {"within": "0s", "by_key": False}, f"left < {MAX}; right < 0; out > {{'left': {MAX}, 'right': 0}}"),
     ],
+    "lookup_join": [
+        ("usual", {}, "right < 2; left < 1; out > {'left': 1, 'right': 2}; right < 3; left < 4; out > {'left': 4, 'right': 3}"),
+        ("empty", {"missing": "none"}, "left < 1; out > {'left': 1, 'right': None}"),
+        ("wrong", {"missing": "skip"}, "refused missing"),
+        ("extreme", {"by_key": False}, f"right < {MAX}; left < 0; out > {{'left': 0, 'right': {MAX}}}"),
+    ],
+    "scan": [
+        ("usual", {"aggregate": "ema(0.5)"}, "in < 2.0; out > 2.0; in < 4.0; out > 3.0"),
+        ("empty", {"aggregate": "count(value.a)"}, "in < {}; out > 0; in < {'a': 0}; out > 1"),
+        ("wrong", {"aggregate": "ema"}, "refused write ema(alpha, EXPRESSION)"),
+        ("extreme", {"aggregate": "max"}, "in < 1e308; out > 1e308; in < 0.0; out > 1e308"),
+    ],
+    "pivot": [
+        ("usual", {"keys": ["a"], "width": "10s"}, "in < 1; + 20; in < 2"),
+        ("empty", {"keys": [], "width": "10s"}, "refused a record needs a field"),
+        ("wrong", {"keys": ["a"], "width": "soon"}, "refused width"),
+        ("extreme", {"keys": [f"tag-{number}" for number in range(200)], "width": "1s"}, "in < 1"),
+    ],
     "throttle": [
         ("usual", {"seconds": 5}, "in < 1; out > 1; in < 2; + 5; in < 3; out > 3"),
         ("empty", {"seconds": 5}, "in < None; out > None"),
@@ -126,6 +144,7 @@ OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     "deadband": [
         ("usual", {"by": 1}, "in < 1.0; out > 1.0; in < 1.6; in < 2.2; out > 2.2; in < 1.6"),
         ("empty", {"by": 1, "field": "a"}, "in < {}; in < {'a': None}; in < {'a': 0}; out > {'a': 0}"),
+        ("extreme", {"by": 0.1}, "in < 0.2; out > 0.2; in < 0.3; out > 0.3; in < 0.39; in < 62.3; out > 62.3; in < 62.4; out > 62.4"),
         ("wrong", {"by": 0}, "refused a deadband cannot be 0"),
         ("extreme", {"by": 1, **FLOAT}, "in < nan; in < 1.0; out > 1.0; in < nan; in < inf; out > inf"),
     ],

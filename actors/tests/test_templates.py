@@ -105,7 +105,7 @@ def test_every_native_template_has_all_kinds_of_cases() -> None:
 
 @pytest.mark.covers("R42")
 def test_the_catalog_describes_all_templates_whose_examples_can_be_added() -> None:
-    assert (len(templates()), len(INFOS), len(CASES)) == (66, 66, 61)
+    assert (len(templates()), len(INFOS), len(CASES)) == (69, 69, 64)
     assert msgspec.to_builtins(INFOS["branch"].parameters) == (
         {"name": "when", "type": "Expression", "default": None, "required": True},
     )

@@ -65,14 +65,19 @@ def native(
     return entry
 
 
-def members_of(define: Callable[..., object], state: State) -> dict[str, Any]:
-    """Return the attributes of the class of a template that follow from its function and its `State`."""
+def members_of(
+    define: Callable[..., object], state: State, options: Sequence[inspect.Parameter] = ()
+) -> dict[str, Any]:
+    """Return the attributes of the class of a template that follow from its function and its `State`.
+
+    :param options: the parameters that the function takes as `**options`
+    """
     rules = state if isinstance(state, Mapping) else {}
 
     def state_fits(_: Actor, setting: str, saved: Any, present: Any) -> bool:
         return (rules.get(setting) or operator.eq)(saved, present)
 
-    config = _config_class(define)
+    config = _config_class(define, options)
     assert set(state) <= set(config.__struct_encode_fields__), f"{define.__name__} lacks one of {state}"
     return {
         "Config": config,
@@ -82,11 +87,15 @@ def members_of(define: Callable[..., object], state: State) -> dict[str, Any]:
     }
 
 
-def _config_class(define: Callable[..., object]) -> type[msgspec.Struct]:
+def _config_class(
+    define: Callable[..., object], options: Sequence[inspect.Parameter]
+) -> type[msgspec.Struct]:
     """Return the class with a field for each parameter of a function."""
+    stated = inspect.signature(define, annotation_format=Format.STRING).parameters.values()
     fields = [
         (own.name, own.annotation, msgspec.NODEFAULT if own.default is own.empty else own.default)
-        for own in inspect.signature(define, annotation_format=Format.STRING).parameters.values()
+        for own in (*stated, *options)
+        if own.kind is not own.VAR_KEYWORD
     ]
     return msgspec.defstruct(
         "Config", fields, module=define.__module__, kw_only=True, rename=lambda name: name.removesuffix("_")

@@ -3,8 +3,7 @@
 import copy
 import functools
 import math
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final, Literal, NamedTuple, Self
 
@@ -12,10 +11,12 @@ import msgspec
 
 from meshfold_actors.actor import Actor, Native, NativeActor
 from meshfold_actors.ports import In, Out, Var, schema_of
+from meshfold_actors.templates.aggregate_text import parse_aggregate
 from meshfold_actors.templates.entry import Count, Entry, Expression, Number, Seconds, port_words
 from meshfold_actors.templates.native import State, members_of
 from meshfold_actors.templates.port_types import port_type
-from meshfold_actors.templates.program import record, require
+from meshfold_actors.templates.program import call, data, record, require
+from meshfold_actors.templates.stage_options import arguments_for, options_of
 from meshfold_actors.templates.type_check import check_types, trial_routes
 from meshfold_core.durations import event_ns
 from meshfold_core.errors import SchemaMismatch
@@ -26,7 +27,7 @@ from meshfold_core.operators import expressions
 from meshfold_core.operators.declared_types import check_fields, declared_by
 from meshfold_core.operators.expression_check import path_of
 from meshfold_core.operators.expression_form import operation_of
-from meshfold_core.operators.expressions import Aggregate, expression, field, value
+from meshfold_core.operators.expressions import Aggregate, Expr, expression, field, if_else, value
 from meshfold_core.operators.message_fields import conversion_shape
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_core.operators.stage import Fold, Stage, computed
@@ -35,19 +36,6 @@ from meshfold_core.schema import Schema
 
 __all__ = ()
 
-_AGGREGATES: Final[dict[str, Callable[..., Aggregate[Any]]]] = {
-    "count": expressions.count,
-    "sum": expressions.sum_,
-    "mean": expressions.mean,
-    "min": expressions.min_,
-    "max": expressions.max_,
-    "std": expressions.std,
-    "first": expressions.first,
-    "last": expressions.last,
-    "median": functools.partial(expressions.quantile, 0.5),
-    "increase": expressions.increase,
-    "time_weighted_mean": expressions.time_weighted_mean,
-}
 _Routes = Mapping[str, Route[Any]]
 
 
@@ -141,28 +129,24 @@ class _OperatorTemplate(NativeActor):
 
 
 def _operator(
-    inputs: str, outputs: str, /, *, state: State, **example: Any
+    inputs: str, outputs: str, /, *, state: State, stages: Sequence[str] = (), **example: Any
 ) -> Callable[[Callable[..., _Operator]], Entry]:
-    """Create a template of a function, as `native` does."""
+    """Create a template of a function, as `native` does.
+
+    :param stages: methods of `Pipeline`. Their options are parameters of the template, too, which the
+        function takes as `**options`
+    """
 
     def entry(define: Callable[..., _Operator]) -> Entry:
         @functools.cache
         def kind() -> type[Actor]:
-            members = members_of(define, state)
+            members = members_of(define, state, options_of(stages))
             definition = (define, port_words(inputs), port_words(outputs))
             return type(define.__name__, (_OperatorTemplate,), {**members, "definition": definition})
 
         return Entry(define.__name__, kind, inputs, outputs, example)
 
     return entry
-
-
-def _aggregate(text: str) -> Aggregate[Any]:
-    match = re.fullmatch(r"(\w+)(?:\((.+)\))?", text)
-    fix = f"use one of {', '.join(_AGGREGATES)}, alone or as in sum(value.cents)"
-    require(match and match[1] in _AGGREGATES, f"there is no aggregate {text!r:.80}", fix)
-    assert match is not None
-    return _AGGREGATES[match[1]](of=expression(match[2]) if match[2] else None)
 
 
 def _type_at(schema: Schema[Any] | None, path: tuple[str | int, ...] | None) -> object:
@@ -187,9 +171,14 @@ def _is_float(aggregate: Aggregate[Any], values: Schema[Any] | None) -> bool:
         return name == "/" or isinstance(form, float) or _type_at(values, path_of(form)) == "number"
 
     operand = value if aggregate.of is None else aggregate.of
-    return aggregate.what in ("mean", "std", "quantile", "increase", "time_weighted_mean") or (
+    return aggregate.what in ("mean", "std", "quantile", "ema", "increase", "time_weighted_mean") or (
         aggregate.what != "count" and gives_float(operand.form)
     )
+
+
+def _result_type(aggregate: Aggregate[Any]) -> Any:
+    is_a_value = aggregate.by is not None or aggregate.what in ("first", "last")
+    return Any if is_a_value else int if aggregate.what == "count" else float
 
 
 def _same_duration(saved: str | None, present: str | None) -> bool:
@@ -205,32 +194,37 @@ def _same_aggregates(saved: str | dict[str, str], present: str | dict[str, str])
 _WINDOW_STATE: Final[State] = {
     "aggregate": _same_aggregates,
     **dict.fromkeys(("width", "slide", "gap", "grace", "expire"), _same_duration),
-    **dict.fromkeys(("every", "zone", "size", "results", "empty")),
+    **dict.fromkeys(("every", "zone", "size", "results", "empty", "event_time")),
 }
+_WINDOWS: Final = (
+    "sliding_count_window",
+    "session_window",
+    "hopping_window",
+    "tumbling_window",
+    "calendar_window",
+)
 
 
-@_operator("in T", "out value, late T", state=_WINDOW_STATE, width="1m", aggregate="mean")
-def window(  # noqa: PLR0917 - these are the settings of the template, which are passed by name
+@_operator("in T", "out value, late T", state=_WINDOW_STATE, stages=_WINDOWS, width="1m", aggregate="mean")
+def window(
+    *,
     aggregate: str | dict[str, str],
     width: str | None = None,
     slide: str | None = None,
     every: str | None = None,
-    zone: str = "UTC",
     gap: str | None = None,
     size: Count | None = None,
-    out_of_orderness: str = "0s",
-    grace: str = "0s",
-    idle: str | None = None,
     results: Literal["first", "final"] | None = None,
-    empty: bool = False,
-    expire: str | None = None,
+    **options: Any,
 ) -> _Operator:
     """Aggregates the values of each key over windows.
 
     Choose time windows with `width`, calendar windows with `every`, session windows with `gap`, or count
-    windows with `size`. `aggregate` is `count`, `sum`, `mean`, `min`, `max`, `std`, `median`, `first`,
-    `last`, `increase` or `time_weighted_mean`, either alone or with an expression, as in `sum(value.cents)`.
-    A table of aggregates produces a record. For the other parameters, see `Pipeline.tumbling_window`.
+    windows with `size`. `aggregate` is `median`, or any aggregate of Python: `count`, `sum`, `mean`, `min`,
+    `max`, `std`, `first`, `last`, `increase`, `time_weighted_mean`, `quantile(0.95)`, `top(3)`,
+    `max_by(EXPRESSION)` or `min_by(EXPRESSION)`. An expression selects what it aggregates, as in
+    `sum(value.cents)` or `quantile(0.95, celsius)`. A table of aggregates produces a record. For the other
+    parameters, see `Pipeline.tumbling_window`.
 
     An aggregate leaves out null and absent values, so `count(humidity)` counts the others. Without values,
     `count` and `sum` are 0, and the others null, or NaN on a route of `float`. `first` and `last` take any
@@ -248,115 +242,140 @@ def window(  # noqa: PLR0917 - these are the settings of the template, which are
     require(named, "a window needs an aggregate", "name one")
     kinds = sum(kind is not None for kind in (size, width, every, gap))
     require(kinds == 1, "a window needs exactly one kind", "pass exactly one of size, width, every and gap")
-    if size is not None:
-        reject_unused(
-            "a window of `size`",
-            "`width`, `every` or `gap`",
-            results=results is not None,
-            out_of_orderness=event_ns(out_of_orderness, "out_of_orderness") > 0,
-            grace=event_ns(grace, "grace") > 0,
-        )
+    reject_unused("a window of `size`", "`width`, `every` or `gap`", results=None not in (results, size))
     reject_unused("this window", "`width`", slide=slide is not None and width is None)
-    reject_unused("this window", "`every`", zone=zone != "UTC" and every is None)
-    reject_unused("this window", "`width` or `every`", empty=empty and width is None and every is None)
     check_calendar(every or "", f'pass width="{every}"')
-    aggregates = tuple(map(_aggregate, named.values()))
-
-    options: dict[str, Any] = {"idle": idle, "expire": expire}
-    options["aggregate"] = aggregates[0] if isinstance(aggregate, str) else aggregates
-
-    def group(values: Pipeline[Any], late: Route[Any] | None) -> Any:
-        if size is not None:
-            return values.sliding_count_window(size, **options)
-        timed: dict[str, Any] = {
-            **options,
-            "out_of_orderness": out_of_orderness,
-            "grace": grace,
-            "late": late,
-        }
-        if gap is not None:
-            return values.session_window(gap, **timed)
-        if every is not None:
-            return values.calendar_window(every, zone=zone, empty=empty, **timed)
-        assert width is not None
-        if slide is not None:
-            return values.hopping_window(width, slide, empty=empty, **timed)
-        return values.tumbling_window(width, empty=empty, **timed)
+    extents = ((size,), (gap,), (width, slide), (width,), (every,))
+    method, extent = next(pair for pair in zip(_WINDOWS, extents, strict=True) if None not in pair[1])
+    aggregates = tuple(map(parse_aggregate, named.values()))
+    arguments = arguments_for(method, options, _WINDOWS)
+    arguments["aggregate"] = aggregates[0] if isinstance(aggregate, str) else aggregates
 
     def build(values: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
-        windows: Pipeline[Any] = group(values, routes.get("late"))
+        late = {} if size is not None else {"late": routes.get("late")}
+        windows: Pipeline[Any] = getattr(values, method)(*extent, **arguments, **late)
         if not isinstance(aggregate, str):
             windows = windows.map(record({name: value[place] for place, name in enumerate(named)}))
         return windows if results is None else windows.results(results)
 
-    if not isinstance(aggregate, str):
-        return _Operator(build, dict, dict(zip(named, aggregates, strict=True)))
+    result = _result_type(aggregates[0]) if isinstance(aggregate, str) else dict
+    return _Operator(build, result, dict(zip(named, aggregates, strict=True)))
+
+
+@_operator("in T", "out value", state=("aggregate", "expire"), stages=["scan"], aggregate="ema(0.2)")
+def scan(aggregate: str, **options: Any) -> _Operator:
+    """Emits a running aggregate of each key for each value, such as `sum` or `ema(0.2)`.
+
+    Aggregates are written as for `window`. For the other parameters, see `Pipeline.scan`.
+    """
+    running = parse_aggregate(aggregate)
+    arguments = arguments_for("scan", options, ["scan"])
     return _Operator(
-        build,
-        int if aggregate.startswith("count") else Any if aggregate.startswith(("first", "last")) else float,
-        {"": aggregates[0]},
+        lambda values, _: values.scan(running, **arguments), _result_type(running), {"": running}
     )
 
 
+_PIVOT_STATE: Final[State] = {"width": _same_duration, "keys": None}
+
+
+@_operator("in value", "out object", state=_PIVOT_STATE, keys={"celsius": "TT-101"}, width="1s")
+def pivot(
+    keys: list[str] | dict[str, str], width: str, out_of_orderness: str = "0s", idle: str | None = None
+) -> _Operator:
+    """Turns the keys of each device into the fields of one record, for each window of `width`.
+
+    `keys` lists the keys, or gives the key of each field. A field has the last value of its key in the
+    window, or null if there is none. Other keys are discarded, and the device becomes the key. For a
+    polled device, make `width` a multiple of its interval. The other parameters are as in `window`.
+    """
+    fields = keys if isinstance(keys, dict) else {name: name for name in keys}
+    require(fields, "a record needs a field", "list some keys")
+    lasts = tuple(
+        expressions.last(of=if_else(field("key") == name, field("value"), None)) for name in fields.values()
+    )
+
+    def build(values: Pipeline[Any], _: _Routes) -> Pipeline[Any]:
+        wanted = values.filter(call("contains", data(list(fields.values())), expressions.key))
+        devices = wanted.map(record({"key": expressions.key, "value": value})).key_by(expressions.device)
+        windows = devices.tumbling_window(
+            width, aggregate=lasts, out_of_orderness=out_of_orderness, idle=idle
+        )
+        return windows.map(record({name: value[place] for place, name in enumerate(fields)}))
+
+    return _Operator(build, dict)
+
+
 _JOIN_STATE: Final[State] = {
-    "within": _same_duration,
+    **dict.fromkeys(("within", "before", "after", "grace"), _same_duration),
     **dict.fromkeys(("by_key", "missing", "left_by", "right_by", "expire")),
 }
+_JOINS: Final = ("join_latest", "interval_join")
+_PAIR: Final = record({"left": value[0], "right": value[1]})
 
 
-@_operator("left value, right value", "out object", state=_JOIN_STATE, within="2s")
+def _join_keys(by_key: bool, left_by: str | None, right_by: str | None) -> tuple[Expr, Expr] | None:
+    if left_by is None and right_by is None:
+        return None
+    require(by_key, "left_by and right_by are keys", "remove by_key = false")
+    return expression(left_by or "key"), expression(right_by or "key")
+
+
+@_operator("left value, right value", "out object", state=_JOIN_STATE, stages=_JOINS, within="2s")
 def join(
     *,
     within: str | None = None,
     by_key: bool = True,
-    out_of_orderness: str = "0s",
-    idle: str | None = None,
-    missing: Literal["drop", "none"] = "drop",
     left_by: Expression | None = None,
     right_by: Expression | None = None,
-    expire: str | None = None,
+    **options: Any,
 ) -> _Operator:
     """Joins two inputs by key, and emits `{left, right}`.
 
     With `within`, it emits each pair of values whose times are at most that far apart. Without `within`, it
     emits the latest values of both sides whenever one changes, and a value without a key applies to all keys.
-    `by_key = false` ignores keys, which is useful for two different tags. `out_of_orderness`, `idle` and
-    `missing` are the same as in `Pipeline.interval_join`.
+    `by_key = false` ignores keys, which is useful for two different tags. For the other parameters, such as
+    `missing`, see `Pipeline.interval_join`.
 
     The expressions `left_by` and `right_by` join by other keys. Without `within`, that is a foreign-key join:
     a changed right value gives a result for each left key that refers to it.
 
     Without `within`, `expire` deletes the values of a key that has had none for this much event time.
     """
-    pair = record({"left": value[0], "right": value[1]})
-    require(within or missing == "drop", "a left join needs an interval", "set within")
-    require(within is None or expire is None, "a join with `within` keeps no key", "remove expire")
-    if within is None:
-        reject_unused(
-            "a join of the latest values",
-            "`within`",
-            out_of_orderness=event_ns(out_of_orderness, "out_of_orderness") > 0,
-            idle=idle is not None,
-        )
-    is_by_expression = left_by is not None or right_by is not None
-    require(by_key or not is_by_expression, "left_by and right_by are keys", "remove by_key = false")
-    keys = (expression(left_by or "key"), expression(right_by or "key")) if is_by_expression else None
+    is_interval = (within, options["before"], options["after"]) != (None, None, None)
+    require(is_interval or options["missing"] == "drop", "a left join needs an interval", "set within")
+    arguments = arguments_for("interval_join" if is_interval else "join_latest", options, _JOINS)
+    keys = _join_keys(by_key, left_by, right_by)
 
     def build(left: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
-        if within is None:
-            return left.join_latest(routes["right"], combine=pair, key_by=keys or by_key, expire=expire)
-        return left.interval_join(
-            routes["right"],
-            within,
-            pair,
-            missing=missing,
-            key_by=keys,
-            unsafe_cross=not by_key,
-            out_of_orderness=out_of_orderness,
-            idle=idle,
-        )
+        right = routes["right"]
+        if is_interval:
+            return left.interval_join(right, within, _PAIR, key_by=keys, unsafe_cross=not by_key, **arguments)
+        return left.join_latest(right, combine=_PAIR, key_by=keys or by_key, **arguments)
 
     return _Operator(build, dict)
+
+
+_LOOKUP_STATE: Final = ("by_key", "left_by", "right_by", "missing", "versioned", "expire")
+
+
+@_operator("left value, right value", "out object", state=_LOOKUP_STATE, stages=["lookup_join"])
+def lookup_join(
+    *,
+    by_key: bool = True,
+    left_by: Expression | None = None,
+    right_by: Expression | None = None,
+    **options: Any,
+) -> _Operator:
+    """Emits `{left, right}` for each left value, with the right value that its key had at that time.
+
+    `right` is a table, such as prices. Unlike in `join`, a new right value emits nothing, so each left value
+    is counted once. Keys are as in `join`. For the other parameters, see `Pipeline.lookup_join`.
+    """
+    keys = _join_keys(by_key, left_by, right_by) or by_key
+    arguments = arguments_for("lookup_join", options, ["lookup_join"])
+    return _Operator(
+        lambda left, routes: left.lookup_join(routes["right"], _PAIR, key_by=keys, **arguments), dict
+    )
 
 
 @_operator("in T", "out T", state=(), by="value")
@@ -413,16 +432,8 @@ def _both_or_neither(saved: str | None, present: str | None) -> bool:
 _HYSTERESIS_STATE: Final[State] = {"expire": None, **dict.fromkeys(("high_for", "low_for"), _both_or_neither)}
 
 
-@_operator("in value", "out bool", state=_HYSTERESIS_STATE, low=80, high=90)
-def hysteresis(
-    *,
-    low: Number,
-    high: Number,
-    of: Expression | None = None,
-    high_for: str | None = None,
-    low_for: str | None = None,
-    expire: str | None = None,
-) -> _Operator:
+@_operator("in value", "out bool", state=_HYSTERESIS_STATE, stages=["hysteresis"], low=80, high=90)
+def hysteresis(*, low: Number, high: Number, **options: Any) -> _Operator:
     """Emits true when a key's number reaches `high`, and false when it falls to `low`.
 
     It emits the initial state and every change. `of` is an expression that selects the number in a record.
@@ -430,18 +441,18 @@ def hysteresis(
     that limit for so much event time. `expire` deletes the state of a key that has had no value for this much
     event time.
     """
-    options: dict[str, Any] = {"of": None if of is None else expression(of), "expire": expire}
-    options |= {"high_for": high_for or "0s", "low_for": low_for or "0s"}
-    return _Operator(lambda values, _: values.hysteresis(low, high, **options))
+    arguments = arguments_for("hysteresis", options, ["hysteresis"])
+    return _Operator(lambda values, _: values.hysteresis(low, high, **arguments))
 
 
-@_operator("in T", "out T", state=("expire",))
-def distinct(expire: str | None = None) -> _Operator:
+@_operator("in T", "out T", state=("expire",), stages=["distinct"])
+def distinct(**options: Any) -> _Operator:
     """Discards a value that equals the previous value with the same key.
 
     `expire` deletes the value of a key that has had no other for this much event time.
     """
-    return _Operator(lambda values, _: values.distinct(expire=expire))
+    arguments = arguments_for("distinct", options, ["distinct"])
+    return _Operator(lambda values, _: values.distinct(**arguments))
 
 
 class _KeyedFilter(Fold):
@@ -498,8 +509,11 @@ def deadband(by: Number, field: str | None = None) -> _Operator:
     def deadband(last: float | None, given: Any) -> float | None:
         own = _field_of(given, field)
         number = math.nan if own is None else float(own)
-        passes = not math.isnan(number) if last is None else abs(number - last) >= by
-        return number if passes else None
+        if last is None:
+            return None if math.isnan(number) else number
+        # Floats only approximate decimals, so 0.3 - 0.2 is slightly less than 0.1.
+        tolerance = min(2 * math.ulp(max(abs(number), abs(last), by)), by / 2)
+        return number if abs(number - last) >= by - tolerance else None
 
     return _Operator(lambda values, _: _MeasurementFilter(deadband, None).behind(values), field=field)
 
