@@ -63,7 +63,7 @@ def documented() -> dict[str, object]:
 
 @pytest.mark.parametrize("name", documented())
 def test_an_example_prints_what_it_says(name: str) -> None:
-    runner = doctest.DocTestRunner(optionflags=doctest.NORMALIZE_WHITESPACE)
+    runner = doctest.DocTestRunner(verbose=False, optionflags=doctest.NORMALIZE_WHITESPACE)
     said: list[str] = []
     text = inspect.getdoc(documented()[name]) or ""
     test = doctest.DocTestParser().get_doctest(text, names(), name, None, None)
