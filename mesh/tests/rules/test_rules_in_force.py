@@ -372,3 +372,10 @@ async def test_an_empty_file_removes_no_role_but_the_export_of_no_rules_does(
     assert (await mesh.command("rules export")).out == RULES
     await mesh.apply((await mesh.command("rules export --revision 0")).out)
     assert (await mesh.command("rules export")).out == "[roles]\n"
+
+
+@pytest.mark.mesh(rules="")
+async def test_the_export_of_a_mesh_without_rules_is_no_new_revision(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    await mesh.apply((await mesh.command("rules export")).out)
+    assert (await mesh.command("rules export --json")).json["revision"] == 0

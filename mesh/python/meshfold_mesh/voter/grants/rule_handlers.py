@@ -32,6 +32,7 @@ from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rules import MeshRules, parse_rules
 from meshfold_mesh.rules.gateways import files_by_role
+from meshfold_mesh.rules.parser import is_blank
 from meshfold_mesh.rules.roles import date_text
 from meshfold_mesh.rules.verbs import spell
 from meshfold_mesh.voter.control import Control
@@ -201,13 +202,18 @@ class RuleHandlers:
         patterns = (".".join(path if len(path) == DEPTH else (*path, ">")) for path in paths)
         return RulesPlan(
             revision=current.revision,
-            differs=(rules.text, files) != (current.text, current.files),
+            differs=files != current.files or not _is_same_text(rules.text, current.text),
             changes=await _changes(self._rules.current, rules, members, now_ms),
             rotates=list(dict.fromkeys(map(spell, patterns))),
             temporary=temporary[:TEMPORARY_MAX],
             notes=notes,
             is_open=self._rules.is_open and not rules.closed,
         )
+
+
+def _is_same_text(new: str, current: str) -> bool:
+    """A blank text is rejected as a file, so it is exported and applied with the line `[roles]`."""
+    return new == current or (new.split() == ["[roles]", *current.split()] and is_blank(current))
 
 
 async def _changes(
