@@ -196,6 +196,9 @@ pub(super) struct Watermarks {
     untold: Vec<u64>,
     /// The origins of results whose end has to be passed on, by number. The results that they held back still name them.
     ended: BTreeMap<u64, OriginId>,
+    /// The key that the present input has given a writer, which is already past results of the key's ended writers. The
+    /// later stages know that writer's time, so these results have the merged origin.
+    adopted: Option<Key>,
     /// The beat of the later stages, if there are any.
     lead: Option<Beat>,
     /// Tells the origins of the results from those of other stages. 0 if the items keep their origins.
@@ -231,6 +234,7 @@ impl Watermarks {
             followed: None,
             untold: Vec::new(),
             ended: BTreeMap::new(),
+            adopted: None,
             lead: None,
             stage: 0,
         }
@@ -577,6 +581,7 @@ impl Watermarks {
         self.waiting.clear();
         self.untold.clear();
         self.ended.clear();
+        self.adopted = None;
         self.last = None;
         for (number, known) in self.origins.range(..) {
             self.numbers.insert((known.port, known.id), number);
@@ -634,6 +639,7 @@ impl Watermarks {
         self.state.clone_from(&self.at_savepoint);
         self.untold.clear();
         self.ended.clear();
+        self.adopted = None;
         self.last = None;
         self.has_ready = self.first_waiting(READY).is_some();
     }

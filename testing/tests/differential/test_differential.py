@@ -118,6 +118,30 @@ def test_a_replay_of_a_left_join_ends_although_neither_input_has_a_writer_left()
     assert set(run(plan).differences) <= {NOTHING_COMPARED}
 
 
+def test_the_last_windows_of_a_replaced_device_are_not_late_behind_those_of_its_successor() -> None:
+    steps = [
+        Reading(2, "truck-2", 0, "a", 3, None),
+        Fault(3, "disconnect", "truck-2"),
+        Reading(86_886, "truck-2", 0, "b", 4, None),
+        Reading(86_887, "truck-2", 0, "a", 4, None),
+    ]
+    plan = replace(plan_of(5064), body=tuple(steps))
+    assert (plan.loss, [stage.kind for stage in plan.stages]) == ("replace", ["tumbling", "calendar"])
+    assert not run(plan).differences
+
+
+def test_a_replay_keeps_an_idle_origin_until_its_unmatched_readings_have_results() -> None:
+    readings = [
+        Reading(58, "truck-3", 0, "a", 4, 58),
+        Reading(59, "truck-3", 0, "b", 3, 59),
+        Reading(61, "truck-3", 1, "a", 0, 61),
+        Reading(72, "truck-3", 1, "b", 0, 72),
+    ]
+    plan = replace(plan_of(5186), body=tuple(readings))
+    assert [stage.kind for stage in plan.stages] == ["join", "key_by", "tumbling"]
+    assert not run(plan).differences
+
+
 def test_a_link_only_adds_to_a_plan_and_the_seeds_draw_every_kind_of_link() -> None:
     plans = [draw_plan(seed, in_mesh=True) for seed in MESH_SEEDS]
     linked = list(map(with_link, plans))

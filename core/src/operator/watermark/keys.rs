@@ -105,6 +105,7 @@ impl Watermarks {
             // A key with so many writers waits for all origins.
             number = port;
         }
+        let had_no_writer = known.writers.is_empty();
         known.writers.push(number);
         known.output = None;
         let (floor, due) = (known.floor, known.due);
@@ -115,16 +116,24 @@ impl Watermarks {
         } else {
             self.pass_origin(number, out);
         }
-        if floor != UNKNOWN {
+        let unread = (writer.filter(|_| self.clock.waits_for_unread))
+            .and_then(|writer| self.unread_of(port as usize, writer.route));
+        let is_adopted = had_no_writer
+            && self.stage != 0
+            && number >= PORTS
+            && unread.is_none()
+            && due.is_some_and(|(due, origin)| origin < PORTS && due <= self.of_key(key));
+        if is_adopted {
+            // Until its next result, the later stages let the key wait for all origins.
+            self.adopted = Some(key.clone());
+        } else if floor != UNKNOWN {
             // The later stages have had results of this key, and would not wait for the new writer.
             self.pass_writer(key, floor, number, out);
         }
         if let Some((due, _)) = due {
             self.place(key, due);
         }
-        if let Some(writer) = writer.filter(|_| self.clock.waits_for_unread)
-            && let Some(unread) = self.unread_of(port as usize, writer.route)
-        {
+        if let Some(unread) = unread {
             self.add_writer(key, unread, out);
         }
         if is_new {

@@ -102,6 +102,8 @@ impl Watermarks {
             self.finalize(key, UNKNOWN + 1);
             entry = self.keys.get(key).map(|entry| &entry.state);
         }
+        let is_adopted = self.adopted.as_ref() == Some(key);
+        let entry = entry.filter(|_| !is_adopted);
         let writers = entry.map_or(&[][..], |known| &known.writers);
         if let Some(origin) = entry.and_then(|known| known.output.as_ref())
             && implies == NOTHING
@@ -131,7 +133,7 @@ impl Watermarks {
         let mut others: Vec<_> = others.filter(|other| *other != id).collect();
         others.dedup();
         let is_implicit = implies != NOTHING && watermark.min(self.held_at(first)) >= implies;
-        let has_ended = writers.iter().any(|own| self.output_of(*own).is_none());
+        let has_ended = is_adopted || writers.iter().any(|own| self.output_of(*own).is_none());
         let origin = Origin {
             id,
             others: (!others.is_empty()).then(|| others.into()),
@@ -149,6 +151,7 @@ impl Watermarks {
             self.pass_merged(out);
         }
         if self.clock.ports > 1
+            && !is_adopted
             && let Some(entry) = self.keys.get_mut(key)
         {
             entry.state.output = Some(origin.clone());
@@ -224,7 +227,7 @@ impl Watermarks {
 
     /// Return the highest watermark that may be passed on for an origin, or with 0 for the merged one.
     #[inline]
-    fn held_at(&self, origin: u64) -> i64 {
+    pub(super) fn held_at(&self, origin: u64) -> i64 {
         let first = self.holds.range((origin, UNKNOWN, 0)..).next();
         let own = first.filter(|(of, ..)| *of == origin);
         own.map_or(NOTHING, |(_, time, _)| time.saturating_sub(1))
@@ -330,6 +333,7 @@ impl Watermarks {
     /// Pass on what has changed. All results that were due have been emitted.
     #[inline]
     pub(in crate::operator) fn pass_on(&mut self, out: &mut Out) {
+        self.adopted = None;
         while let Some(number) = self.untold.pop() {
             self.tell_origin(number, out);
         }

@@ -293,7 +293,11 @@ impl Watermarks {
             self.tell(writer.1.origin(0), News::Unread { since, is_shared }, out);
         }
         let Some(since) = since else {
-            return self.remove_writer(writer);
+            self.remove_writer(writer);
+            if !self.holds.is_empty() && !self.awaits_unread() {
+                self.check_at(self.now);
+            }
+            return;
         };
         let number = self.number_of(writer.0, writer.1.origin(is_shared.into()), 0, out);
         self.pass_merged(out);
@@ -306,6 +310,13 @@ impl Watermarks {
     pub(super) fn unread_of(&self, port: usize, route: Tag) -> Option<u64> {
         let id = OriginId::remote(route, STORE, 1);
         self.numbers.get(&(port, id)).copied()
+    }
+
+    /// Whether a key without a writer has to wait for events that a replay has yet to read.
+    fn awaits_unread(&self) -> bool {
+        let counting = self.slowest.iter().flatten();
+        let mut known = counting.filter_map(|(_, number)| self.origins.get(number));
+        self.clock.waits_for_unread && known.any(|known| known.id.producer == STORE)
     }
 
     /// See `News::WaitsLess`.
@@ -410,6 +421,8 @@ impl Watermarks {
     fn expire_all(&mut self, out: &mut Out) {
         let (now, mut next) = (self.now, NOTHING);
         let (mut idle, mut silent, mut stale) = (Vec::new(), Vec::new(), Vec::new());
+        // The later stages must wait for an origin until its held items are released, which a replay puts off.
+        let keeps_held = !self.holds.is_empty() && self.awaits_unread();
         let all = self.writers.range(..).map(|(writer, _)| writer);
         for writer in all.collect::<Vec<_>>() {
             let (wait, heard_at, is_pending) = self.standing(writer, now);
@@ -449,6 +462,9 @@ impl Watermarks {
                 }
                 match (self.holds_back_from(known)).saturating_add(known.idle_max(wait)) {
                     at if at > now => next = next.min(at),
+                    _ if keeps_held && self.held_at(number) != NOTHING => {
+                        next = next.min(now.saturating_add(DAY));
+                    }
                     at if at <= heard_at && !is_pending => idle.push(number),
                     _ => has_idle = true,
                 }
