@@ -40,7 +40,7 @@ def totals(partitions: int, **options: Any) -> App:
 async def start_fleet(mesh: SimulatedMesh) -> mf.Node:
     """Return a node that publishes for all trucks."""
     await mesh.apply(
-        'closed = true\n[roles.all]\npublishes = ["*/engine/fuel", "shared/>"]\nruns = ["job"]\n'
+        'closed = true\n[roles.all]\npublishes = ["*/engine/fuel", "shared/>"]\nruns = ["job", "sums"]\n'
         '[nodes]\nall = ["*"]\n'
     )
     return await mesh.start("fleet")
@@ -109,6 +109,32 @@ async def test_the_lag_and_the_losses_of_the_partitions_add_up(simulated_mesh: S
     await mesh.advance(10)
     assert sum(row["missed"] for row in await rows(mesh)) == len(TRUCKS)
     assert [row["lag"] for row in await rows(mesh)] == [0, 0, 0]
+
+
+@pytest.mark.mesh(grace="30d")
+@pytest.mark.parametrize("is_old", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["new", "old"])
+async def test_a_partition_without_devices_holds_no_total_back(
+    simulated_mesh: SimulatedMesh, is_old: bool
+) -> None:
+    mesh = simulated_mesh
+    sums = mf.route("shared/fuel/sums", float, retention="30d")
+
+    def declare(node: mf.Node) -> None:
+        node.pipe(FUEL).map(mf.value * 1.0).into(RESULTS, name="job", partitions=2)
+        whole = node.pipe(RESULTS).key_by(lambda _: "all")
+        whole.tumbling_window("10s", aggregate=mf.sum_()).into(sums, name="sums")
+
+    fleet = await start_fleet(mesh)
+    await mesh.start(("w1", app_of(declare)))
+    await mesh.advance(10)
+    if is_old:
+        # Readers forget a partition that has been silent for nine days.
+        await mesh.skip("10d")
+    await fleet.publish(FUEL.of(TRUCKS[0]), 1.0, until="processed")
+    await mesh.advance(40)
+    history = await fleet.history(sums)
+    assert [event.value for event in history if not event.provisional] == [1.0]
+    assert not history.gaps
 
 
 async def test_an_invalid_event_is_a_dead_letter_of_its_partition_alone(

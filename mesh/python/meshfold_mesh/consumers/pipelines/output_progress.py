@@ -47,6 +47,9 @@ ANNOUNCER: Final = "announcer"
 #: Seconds from the start of a run until it withdraws the earlier reports. By then a retired node has stored
 #: its last one, even if the clocks differ.
 RESET_S: Final = 3
+#: Seconds after which a partition without news reports again. Readers forget one that is silent for more than
+#: eight days, and would then wait for it as if it had never started.
+REPEAT_S: Final = 86_400
 
 
 def report_batch(route: Route[Any], content: bytes) -> OutputBatch:
@@ -171,9 +174,9 @@ class OutputProgress:
     def _due_s(self, output: _Output) -> float:
         interval_ns = progress_interval(self._graph, output.announcer)
         if interval_ns is None:
-            # Readers wait for the first report of a partition, even an empty one.
-            is_awaited = self._has_caught_up and self._siblings and not output.reports
-            due_ns = -math.inf if is_awaited else math.inf
+            # Readers wait for a report of each partition, even an empty one.
+            is_awaited = self._has_caught_up and self._siblings
+            due_ns = output.reported_ns + REPEAT_S * 1e9 if is_awaited else math.inf
         elif output.is_urgent:
             due_ns = -math.inf
         else:

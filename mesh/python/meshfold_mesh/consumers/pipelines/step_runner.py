@@ -91,7 +91,10 @@ class StepRunner:
         """Record that no event waits."""
         self._planner.caught_up()
         self._graph.task.caught_up()
-        if self._graph.head.stored_ns and (progress := self._graph.task.progress) is not None:
+        # A partition does not learn of the input that the broker filters out, so it may never read anything.
+        partitioner = self._graph.spec.partitioner
+        may_have_input = self._graph.head.stored_ns or (partitioner is not None and partitioner.filtered)
+        if may_have_input and (progress := self._graph.task.progress) is not None:
             progress.caught_up()
         self._graph.head.probe = None
         self.is_probing = False
