@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | slightly below the previous one | a dip | nothing until the counter has passed its earlier level |
 //! | at the bottom of a register, after one at its top | a wrap | the distance around the end |
+//! | back at the level from before a jump | that the jump was a false reading | its difference from that level |
 //! | otherwise far below | a reset to 0 | itself |
 //! | back at the level from before a reset | that the reset was a false reading | its difference from that level |
 //!
@@ -88,7 +89,13 @@ impl Increase {
         if is_at(from, to) {
             return;
         }
-        if let Some(distance) = self.wrapped(from, to) {
+        let before = from - self.step;
+        if before > 0.0 && to >= before && is_at(to, before) {
+            // The last rise was a false reading, unless the counter has been reset and has run as far again.
+            self.total = (self.total - self.step).max(0.0);
+            (self.counter.peak, self.step, self.has_doubt) = (None, 0.0, true);
+            self.rise(to - before);
+        } else if let Some(distance) = self.wrapped(from, to) {
             self.rise(distance);
             // A false zero at the top of the register looks the same.
             self.since_reset = distance;
