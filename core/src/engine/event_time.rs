@@ -296,7 +296,20 @@ impl Engine {
     /// Give the lookups in a route stored versions of their table, ahead of a replay. Returns whether there are any lookups.
     pub fn preload_table(&mut self, route: usize, events: &[&Event]) -> bool {
         let (mut has_lookups, codec) = (false, self.routes[route].codec);
-        for edge in &self.routes[route].edges {
+        // The port of an actor has a route of its own, to which the table is forwarded.
+        let mut routes = vec![route];
+        let mut edges = Vec::new();
+        let mut visited = 0;
+        while let Some(&reached) = routes.get(visited) {
+            visited += 1;
+            for edge in &self.routes[reached].edges {
+                match self.edges[edge].kind {
+                    Kind::Forward(sink, _) if !routes.contains(&sink) => routes.push(sink),
+                    _ => edges.push(*edge),
+                }
+            }
+        }
+        for edge in &edges {
             if let Kind::Port(id, stage, 1, _) = self.edges[edge].kind
                 && let Some(node) = self.nodes.get_mut(&id)
                 && node
