@@ -74,3 +74,19 @@ async def test_a_handler_may_name_a_type_that_only_type_checkers_import(program,
     await kiln.publish(celsius, 870.0)
     await simulated_mesh.until(lambda: program.events)
     assert [event.value for event in program.events] == [870.0]
+
+
+type Events[T] = list[mf.Event[T]]
+
+
+async def test_a_handler_may_take_its_events_by_an_alias(simulated_mesh):
+    celsius = mf.route("kiln/thermal/celsius", float, retention="1d")
+    kiln = await simulated_mesh.start("kiln")
+    taken = []
+
+    @kiln.on(celsius, batch=2)
+    def record(events: Events[float]) -> None:
+        taken.extend(event.value for event in events)
+
+    await kiln.publish(celsius, 870.0)
+    await simulated_mesh.until(lambda: taken == [870.0])

@@ -5,7 +5,7 @@ import re
 from annotationlib import Format
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, get_args, get_origin
+from typing import Any, Final, TypeAliasType, get_args, get_origin
 
 from meshfold_core.concurrency.async_functions import is_async
 from meshfold_core.durations import Duration, to_seconds
@@ -118,4 +118,13 @@ def _takes_events(function: Callable[[Any], object], name: str) -> bool:
     except NameError, AttributeError, TypeError:
         # The annotation refers to a local name, or to one that is imported only for type checking.
         return bool(re.search(r"\bEvent\b", str(signature.parameters[parameter].annotation)))
-    return any((get_origin(part) or part) is Event for part in (annotation, *get_args(annotation)))
+    annotation = _without_alias(annotation)
+    parts = (annotation, *map(_without_alias, get_args(annotation)))
+    return any((get_origin(part) or part) is Event for part in parts)
+
+
+def _without_alias(annotation: Any) -> Any:
+    """Return what the name of a `type` statement stands for."""
+    while isinstance(alias := get_origin(annotation) or annotation, TypeAliasType):
+        annotation = alias.__value__
+    return annotation
