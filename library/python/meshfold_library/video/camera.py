@@ -213,7 +213,7 @@ def _frames_after(container: Any, position: int) -> Iterator[tuple[Any, int]]:
         for frame in frames:
             if frame is not None:
                 has_time = frame.pts is not None
-                step = 10**9 // (stream.guessed_rate or 25)
+                step = int(10**9 / (stream.guessed_rate or 25))
                 time = max(int(frame.pts * stream.time_base * 10**9) if has_time else time + step, time + 1)
             if time > position or (frame is None and position < 0):
                 yield None if frame is None or frame.is_corrupt else frame, time
