@@ -42,7 +42,8 @@ class SolePipelines:
                 raise WiringError(
                     f"the pipeline {other.name} on {other.node} has the same inputs and the output"
                     f" {output.short}, so each result would be published twice",
-                    fix="declare it with failover=True on both nodes. To move it, stop it there, and run"
+                    fix="declare it with failover=True on both nodes. To start anew, and publish all"
+                    " results again, stop it there, and run"
                     f" `meshfold consumer unregister {other.name}{option}`",
                     item=record.name,
                     because=SECOND_NODE,
