@@ -85,7 +85,7 @@ class SignalDatabase:
                 readings.append(Reading(None, key, time_ns, quality="bad", reason=reason))
                 continue
             value = signal.raw_to_scaled(raw, decode_choices=False)
-            if isinstance(value, float):
+            if raw is not None and isinstance(value, float):
                 value = scaler(signal.scale, signal.offset)(raw)
             reading = Reading(value, key, time_ns, raw=data)
             if group and _is_reserved(signal, raw):

@@ -19,8 +19,9 @@ def scaler(scale: float, offset: float, exponent: int = 0) -> Callable[[float], 
     if not math.isfinite(scale + offset):
         return lambda raw: raw * scale + offset
     (scale_top, scale_bottom), (offset_top, offset_bottom) = _ratio(scale), _ratio(offset)
-    scale_top *= 10 ** max(exponent, 0)
-    scale_bottom *= 10 ** max(-exponent, 0)
+    power: int = 10 ** abs(exponent)
+    scale_top *= power if exponent > 0 else 1
+    scale_bottom *= power if exponent < 0 else 1
     factor, addend, divisor = (
         scale_top * offset_bottom,
         offset_top * scale_bottom,

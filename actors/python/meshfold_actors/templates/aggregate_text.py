@@ -25,7 +25,7 @@ def _signature(make: Callable[..., Any]) -> inspect.Signature:
 @functools.cache
 def aggregate_makers() -> dict[str, Callable[..., Aggregate[Any]]]:
     """Return the functions of Python that create an aggregate, by the name that a file uses."""
-    kinds = tuple(kind.__name__ for kind in (Aggregate, *Aggregate.__subclasses__()))
+    kinds = (Aggregate.__name__, *(kind.__name__ for kind in Aggregate.__subclasses__()))
     makers = {
         name.removesuffix("_"): make
         for name, make in inspect.getmembers(expressions, inspect.isfunction)

@@ -87,11 +87,12 @@ class SetpointFollower:
         while True:
             event = self._wanted[key]
             is_young = time.time_ns() - event.time < self._followed.max_age_ns
-            if is_young and (outcome := await self._request(event)) == "refused":
-                reason = "the device is offline or has refused it, and the node's log says why"
+            outcome = await self._request(event) if is_young else reason
+            if outcome == "refused":
+                reason = "it was refused, for example by an offline device; the node's log says why"
                 await asyncio.sleep(next(delays))
                 continue
-            self._report(key, outcome if is_young else reason)
+            self._report(key, outcome)
             if self._wanted[key] is event:
                 del self._wanted[key]
                 return

@@ -209,7 +209,7 @@ class RowParser:
         self._failure = None
         if is_final and not data.endswith(self._ends):
             data += self._ends[0]
-        table = self.header and self._table(self.header, data)
+        table = None if self.header is None else self._table(self.header, data)
         at = 0
         while at < size:
             try:

@@ -70,7 +70,7 @@ def _quota_warnings(ledgers: list[Ledger]) -> Iterator[tuple[str, str, str]]:
         for node in quotas.nodes_near_quota()
         if quotas.used_bytes(node) >= QUOTA_SHARE * quotas.limit_bytes(node)
     )
-    largest = dict.fromkeys(nodes[:WARNINGS_MAX], (0, ""))
+    largest: dict[str, tuple[int, str]] = dict.fromkeys(nodes[:WARNINGS_MAX], (0, ""))
     for ledger in ledgers if nodes else ():
         for address in ledger.routes:
             for node, size_bytes in ledger.usage(address).charges.items():
