@@ -72,12 +72,13 @@ class Recording:
             self._container: Any = stack.enter_context(av.open(self._file, "w", "mp4", options=_FRAGMENTS))
             options = {"preset": "veryfast", "tune": "zerolatency"} if codec == "h264" else {}
             self._stream = self._container.add_stream(_CODECS[codec], options=options)
+            encoder = self._stream.codec_context
             # Both codecs need even lengths.
-            self._stream.height, self._stream.width = (length + length % 2 for length in self._shape)
-            self._stream.pix_fmt = "yuv420p"
-            self._stream.time_base = self._stream.codec_context.time_base = Fraction(1, _TICKS_A_SECOND)
+            encoder.height, encoder.width = (length + length % 2 for length in self._shape)
+            encoder.pix_fmt = "yuv420p"
+            self._stream.time_base = encoder.time_base = Fraction(1, _TICKS_A_SECOND)
             if codec == "mpeg4":
-                self._stream.bit_rate = 4 * self._stream.width * self._stream.height
+                encoder.bit_rate = 4 * encoder.width * encoder.height
             self._stack = stack.pop_all()
 
     def takes(self, event: Event[Image]) -> bool:
