@@ -147,6 +147,18 @@ async def test_a_missing_optional_column_is_reported_with_the_header(follower):
     assert problems(follower) == "a.csv: its header 'Litres,Temp' lacks 'celsius'"
 
 
+async def test_a_file_without_a_required_field_is_read_once_its_header_is_corrected(follower):
+    path = follower.folder / "a.csv"
+    path.write_text("litres,Energie\n1,2\n")
+    await follower.open({"litres": "int", "kwh": "int"}, format="csv")
+    assert await follower.poll() == []
+    assert "its header 'litres,Energie' lacks 'kwh'" in problems(follower)
+    path.write_text("litres,kWh\n1,2\n")
+    assert await follower.settle() == [{"litres": 1, "kwh": 2}]
+    assert not problems(follower)
+    assert follower.gaps == []
+
+
 async def test_a_name_in_another_encoding_does_not_matter_if_it_is_not_read(follower):
     append(follower.folder / "a.csv", "Temp °C,litres\n1,2\n".encode("cp1252"))
     await follower.open(format="csv", fields={"value": "litres"})
