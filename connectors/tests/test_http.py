@@ -248,7 +248,7 @@ async def test_a_charset_a_body_and_each_simple_login_are_used(server: HttpServe
     with_user = server.url.replace("//", "//ada@")
     for source in (
         HttpSource(with_user, password="sesame", method="POST", body="{}"),
-        HttpSource(server.url, token="sesame"),
+        HttpSource(server.url, token="sesame "),
         HttpSource(server.url, token="sesame", token_header="X-API-Key"),
     ):
         assert await values_of(source, 1, route=declared("str")) == ["größe"]

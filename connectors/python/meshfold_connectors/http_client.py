@@ -159,7 +159,8 @@ class HttpClient:
         login = self._login
         self._login_headers: dict[str, str] = {}
         if login.token is not None:
-            token = setup.reveal(login.token)
+            # A header cannot end with a space. The token without it must be redacted, too.
+            token = setup.reveal(setup.reveal(login.token).strip())
             name = login.token_header or "Authorization"
             self._login_headers = {name: token if login.token_header else f"Bearer {token}"}
         elif login.password is not None:
