@@ -1,15 +1,37 @@
 """A consumer keeps the state of an actor whose definition is the same as in the release that has saved it."""
 
+# ruff: noqa: E501 - a table with one case on each line
+
+import pytest
+
 from meshfold.actors import Network, template
 from meshfold.core import Graph
 from meshfold_core.operators.operator import installed_actors
 
+#: Parameters, and the definition that 0.5 stores for them.
+STORED = [
+    ({"width": "1m", "aggregate": "mean"}, "('window', {'aggregate': 'mean', 'width': '1m', 'slide': None, 'every': None, 'zone': 'UTC', 'gap': None, 'size': None, 'out_of_orderness': '0s', 'grace': '0s', 'idle': None, 'results': None, 'empty': False, 'expire': None})"),
+    ({"every": "1d", "zone": "Asia/Tokyo", "aggregate": {"a": "sum"}, "idle": "5s", "empty": True}, "('window', {'aggregate': {'a': 'sum'}, 'width': None, 'slide': None, 'every': '1d', 'zone': 'Asia/Tokyo', 'gap': None, 'size': None, 'out_of_orderness': '0s', 'grace': '0s', 'idle': '5s', 'results': None, 'empty': True, 'expire': None})"),
+    ({"within": "2s"}, "('join', {'within': '2s', 'by_key': True, 'out_of_orderness': '0s', 'idle': None, 'missing': 'drop', 'left_by': None, 'right_by': None, 'expire': None})"),
+    ({"left_by": "a", "expire": "1d"}, "('join', {'within': None, 'by_key': True, 'out_of_orderness': '0s', 'idle': None, 'missing': 'drop', 'left_by': 'a', 'right_by': None, 'expire': '1d'})"),
+    ({"low": 1, "high": 2}, "('hysteresis', {'low': 1, 'high': 2, 'of': None, 'expire': None})"),
+    ({"low": 1, "high": 2, "low_for": "5m", "expire": "1d", "of": "a"}, "('hysteresis', {'low': 1, 'high': 2, 'of': 'a', 'low_for': '5m', 'expire': '1d'})"),
+    ({}, "('distinct', {'expire': None})"),
+]  # fmt: skip
 
-def test_a_hysteresis_without_delays_has_the_definition_of_0_4() -> None:
-    with Graph() as graph:
-        net = Network(graph, "line")
-        net.add("alarm", template("hysteresis", low=1, high=2))
+
+def definition(use, **parameters):
+    with Graph() as graph, Network(graph, "line") as net:
+        net.add("it", template(use, **parameters))
         net.start()
         (actor,) = installed_actors(graph)
-        assert actor.definition == "('hysteresis', {'low': 1, 'high': 2, 'of': None, 'expire': None})"
-        net.close()
+        return actor.definition
+
+
+@pytest.mark.parametrize(("parameters", "stored"), STORED, ids=range(len(STORED)))
+def test_a_template_has_the_definition_that_an_earlier_release_has_stored(parameters, stored):
+    assert definition(stored.split("'")[1], **parameters) == stored
+
+
+def test_a_new_option_changes_a_definition_if_it_is_set():
+    assert definition("distinct", keys_max=5) != definition("distinct")

@@ -48,7 +48,7 @@ BAD_FILES = {
     "wrong list": (b"[node]\nread = [1]\n", r"some\.toml:2: read: Expected `str`, got `int`"),
     "duplicate key": (b'[node]\nname = "x"\nname = "y"\n', r"some\.toml:3: "),
     "broken line": (b'[node]\nname "x"\n', r"some\.toml:2: "),
-    "byte order mark": (b'\xef\xbb\xbf[node]\nname = "x"\n', r"some\.toml:1: "),
+    "after a byte order mark": ('[node]\nnmae = "x"\n'.encode("utf-16"), r"some\.toml:2: unknown key"),
     "no text": (b'[node]\nname = "\xff"\n', r"some\.toml:2: this is not UTF-8 text"),
     "NUL": (b'[node]\nname = "\x00"\n', r"some\.toml:2: "),
     "node is no table": (b"node = 3\n", r"some\.toml:1: "),

@@ -5,10 +5,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
 from meshfold_actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
 from meshfold_actors.report import NetworkEvent, Reports, clear_stop
+from meshfold_actors.runtime.definition import definition_of
 from meshfold_actors.runtime.inbox import describe_inbox
 from meshfold_actors.runtime.state_shape import StateShape
 from meshfold_actors.runtime.step import Checkpointed, LocalStep
@@ -42,9 +41,6 @@ __all__ = ("Host", "InstalledActor", "Saved")
 
 #: The form of the state of all actors that have a `ActorStep`.
 _INBOX: Final = "inbox"
-#: The settings that templates have gained since a release. They are part of a definition only if they are
-#: set, because a consumer rebuilds the state of an actor whose definition has changed.
-_ADDED_SETTINGS: Final = {"hysteresis": ("high_for", "low_for")}
 #: A number that no operator has.
 _NO_OPERATOR: Final = 2**32 - 1
 
@@ -440,17 +436,7 @@ class InstalledActor(Background):
     @property
     def definition(self) -> str:
         """See `Background.definition`."""
-        # An object without a plain form counts by its class, because its `repr` may differ in each process.
-        settings = msgspec.to_builtins(
-            self.member.actor.config, enc_hook=lambda given: type(given).__name__, str_keys=True
-        )
-        for name in settings or ():
-            if isinstance(getattr(self.member.actor.config, str(name), None), set | frozenset):
-                settings[name] = sorted(settings[name], key=repr)
-        for name in _ADDED_SETTINGS.get(self.member.spec.use, ()):
-            if settings[name] is None:
-                del settings[name]
-        return repr((self.member.spec.use, settings))
+        return definition_of(self.member.spec.use, self.member.actor.config)
 
     @property
     def has_streams(self) -> bool:
