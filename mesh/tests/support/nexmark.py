@@ -322,7 +322,7 @@ def expected(records: Sequence[Record]) -> dict[int, Counter[Row]]:
     """Return the rows that DuckDB computes for each query."""
     with duckdb.connect(config={"threads": 1}) as base:
         for kind in INPUTS:
-            columns = {part.name: "varchar" if part.type == "str" else "bigint" for part in fields(kind)}
+            columns = {part.name: "varchar" if part.type is str else "bigint" for part in fields(kind)}
             rows = json.dumps([vars(record) for record in records if type(record) is kind])
             select = f"select unnest(from_json(?, '{json.dumps([columns])}'), recursive := true)"
             base.execute(f"create table {kind.__name__} as {select}", [rows])
