@@ -280,7 +280,8 @@ CHAIN = [record("R0", a="int"), *(record(f"R{level}", a=f"R{level - 1}") for lev
     ("schema", "text"),
     [
         (array("null"), "take no bytes"),
-        (array(record("Empty", a={"type": "fixed", "name": "F", "size": 0})), "take no bytes"),
+        (array(record("Empty", a={"type": "fixed", "name": "F", "size": 0})), "size must be a positive"),
+        (array(record("Empty", a="null")), "take no bytes"),
         (record("List", next=["null", "List"]), "contains itself"),
         (doubling(30), "one byte can stand for"),
         (CHAIN, "nested more than"),
