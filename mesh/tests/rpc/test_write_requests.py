@@ -29,6 +29,7 @@ from meshfold.core.errors import (
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold.security import Capability, Caveat, CaveatKind
+from meshfold_core.durations import unbounded_ns
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
@@ -205,12 +206,12 @@ async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_tak
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, time_ns: int
 ) -> None:
     async with writing(mesh) as (edge, panel, shadow):
-        with pytest.raises(WiringError, match="64 bits"):
+        with pytest.raises(WiringError, match="time is out of range"):
             await panel.request(LAMP.request, 0.5, time=time_ns)
         if time_ns < 0:
             return  # MessagePack cannot encode it, so no sender can.
         # One that skips its own check, as only an attacker does.
-        monkeypatch.setattr("meshfold_mesh.rpc.write_client.TIME_NS_MAX", 2**70)
+        monkeypatch.setattr("meshfold_mesh.node.node.instant_ns", unbounded_ns)
         before = parts_of(edge).diagnostics.refusals.rejected["decode"]
         with pytest.raises(TransportTimeout):
             await panel.request(LAMP.request, 0.5, time=time_ns, timeout=1.0)

@@ -34,7 +34,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX, TypedValue
 from meshfold_mesh.protocol.links import SITE_WRITE, SiteWrite, SiteWritten
-from meshfold_mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
+from meshfold_mesh.protocol.records import VALUE_BYTES_MAX, Write
 from meshfold_mesh.protocol.writes import WRITE_OUTCOME, WriteOutcome, WriteState
 from meshfold_mesh.rpc.link_runner import LinkRunner
 from meshfold_mesh.rpc.peer_clocks import PeerClocks
@@ -151,8 +151,6 @@ class WriteClient:
         :param inherited: the taints, the labels and the correlation id that its parents pass on
         """
         check_request_route(r)
-        if time is not None and not TIME_NS_MIN <= time <= TIME_NS_MAX:
-            raise WiringError(f"the time {time} ns has more than 64 bits", item="time")
         data = r.encode_value(value)
         check_size("the request", len(data), VALUE_BYTES_MAX, "publish it, and send its event's id", r.text)
         taints, labels, inherited_correlation = inherited
