@@ -102,6 +102,9 @@ class Catalog:
             "convert.value": {"do": "set", "path": "a", "value": 1},
             "window.zone": {"every": "1d", "aggregate": "mean"},
             "window.expire": {"size": 3, "aggregate": "mean"},
+            "window.full_only": {"size": 3, "aggregate": "mean"},
+            "join.keys_max": {},
+            "lookup_join.wait": {"missing": "wait"},
         }
         self._values: dict[str, list[Any]] = {
             "path": [f"{folder}/data/b"],

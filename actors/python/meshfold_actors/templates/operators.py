@@ -262,7 +262,10 @@ def window(
     return _Operator(build, result, dict(zip(named, aggregates, strict=True)))
 
 
-@_operator("in T", "out value", state=("aggregate", "expire"), stages=["scan"], aggregate="ema(0.2)")
+_SCAN_STATE: Final = ("aggregate", "expire", "out_of_orderness")
+
+
+@_operator("in T", "out value", state=_SCAN_STATE, stages=["scan"], aggregate="ema(0.2)")
 def scan(aggregate: str, **options: Any) -> _Operator:
     """Emits a running aggregate of each key for each value, such as `sum` or `ema(0.2)`.
 

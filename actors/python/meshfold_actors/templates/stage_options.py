@@ -21,8 +21,8 @@ _FILE_TYPES: Final = {
     "EventDuration": "str",
     "Duration": "str | float",
 }
-#: These select functions or objects of Python, or templates set them in their own way.
-_PYTHON_ONLY: Final = ("bounds", "with_result", "key_by", "unsafe_cross")
+#: These select or need functions, routes or objects of Python, or templates set them in their own way.
+_PYTHON_ONLY: Final = ("bounds", "with_result", "flush", "combine", "key_by", "unsafe_cross")
 
 
 def _members(union: ast.expr) -> Iterator[str]:
