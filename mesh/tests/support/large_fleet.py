@@ -88,7 +88,7 @@ async def run_fleet(
             assert len((await mesh.command("node ls --json")).json["nodes"]) > devices
         elif phase == "retirement":
             await mesh.stop(retired := nodes.pop(0))
-            await mesh.command(f"node retire {retired.name}")
+            await mesh.command(f"node retire {retired.name} --nothing-unsent")
         elif phase == "key rotation":
             await mesh.command("key rotate 'read.logical.>'")
         elif phase == "loss of the leader":
