@@ -18,15 +18,14 @@ def scaler(scale: float, offset: float, exponent: int = 0) -> Callable[[float], 
     """Return the function that computes the float nearest to `raw * 10**exponent * scale + offset`."""
     if not math.isfinite(scale + offset):
         return lambda raw: raw * scale + offset
-    (scale_top, scale_bottom), (offset_top, offset_bottom) = _ratio(scale), _ratio(offset)
+    scale_top, scale_bottom = _ratio(scale)
+    offset_top, offset_bottom = _ratio(offset)
     power: int = 10 ** abs(exponent)
     scale_top *= power if exponent > 0 else 1
     scale_bottom *= power if exponent < 0 else 1
-    factor, addend, divisor = (
-        scale_top * offset_bottom,
-        offset_top * scale_bottom,
-        scale_bottom * offset_bottom,
-    )
+    factor = scale_top * offset_bottom
+    addend = offset_top * scale_bottom
+    divisor = scale_bottom * offset_bottom
 
     def scaled(raw: float) -> float:
         try:

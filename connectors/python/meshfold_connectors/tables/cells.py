@@ -65,7 +65,8 @@ def date_order(cell: str) -> DateOrder | None:
     date = _DATE.fullmatch(cell)
     if date is None or len(date["first"]) == 4 or len(date["third"]) != 4:
         return None
-    has_day_first, has_day_second = int(date["first"]) > 12, int(date["second"]) > 12
+    has_day_first = int(date["first"]) > 12
+    has_day_second = int(date["second"]) > 12
     return None if has_day_first == has_day_second else "day first" if has_day_first else "month first"
 
 

@@ -103,18 +103,18 @@ def find_header(
     :param delimiter: the separator, if it is stated
     :param has_title: whether other lines may precede the header
     """
-    found: list[tuple[Header, list[Record]]] = []
+    candidates: list[tuple[Header, list[Record]]] = []
     for own in delimiter or DELIMITERS:
         records = (record for record in records_of(own) if any(record.cells))
         if candidate := _first_likely(
             itertools.islice(records, RECORDS_MAX if has_title else 1), own, columns
         ):
-            found.append(candidate)
+            candidates.append(candidate)
             if columns.names and not candidate[0].missing and len(candidate[0].cells) > 1:
                 break
-    if not found:
+    if not candidates:
         return None
-    header, above = max(found, key=lambda candidate: _preference(candidate[0]))
+    header, above = max(candidates, key=lambda candidate: _preference(candidate[0]))
     header.follows_row = any(_is_like_row(record, header) for record in above)
     return header
 
@@ -138,8 +138,8 @@ def stated_header(
 
 def _preference(header: Header) -> tuple[bool, int, int, int]:
     """Of the separators that give the same columns, that of the earliest header wins."""
-    has_required, found, filled = header.rank
-    return has_required, found, -header.end if header.is_likely() else -(2**63), filled
+    has_required, matches, filled = header.rank
+    return has_required, matches, -header.end if header.is_likely() else -(2**63), filled
 
 
 def _first_likely(

@@ -117,7 +117,8 @@ class RowParser:
 
     def _read_start(self) -> int:
         """Find the header, and return the offset after it."""
-        form, start = self._form, self._start
+        form = self._form
+        start = self._start
         mark = "\ufeff".encode(self._encoding, "ignore")
         at = len(mark) if start.startswith(mark) else 0
         for _ in range(form.skip_lines):
