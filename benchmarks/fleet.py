@@ -35,10 +35,10 @@ from meshfold_mesh.protocol.links import (
     LinkPlanQuery,
 )
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
-from meshfold_mesh.sites.journal import LinkJournal, open_journal
-from meshfold_mesh.sites.relay_connection import RelayConnection
+from meshfold_mesh.sites.connection.relay_connection import RelayConnection
 from meshfold_mesh.sites.running_end import RunningEnd
+from meshfold_mesh.sites.state.folder import LinkFolder, LinkSettings
+from meshfold_mesh.sites.state.journal import LinkJournal, open_journal
 from meshfold_security.tunnel import LinkKey, Tunnel
 
 __all__ = ("run_fleet",)

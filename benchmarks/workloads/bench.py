@@ -30,7 +30,7 @@ from benchmarks.workloads import profiles
 from meshfold.core import Action
 from meshfold.mesh import Consumer, Node
 from meshfold.security import Capability
-from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.transport.broker.server import find_server

@@ -22,10 +22,10 @@ from meshfold_mesh.durable import DurableLog, Retention
 from meshfold_mesh.durable.entry import EntryRows, pack
 from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold_mesh.voter.store import scrubber
-from meshfold_mesh.voter.store.counted_messages import PARTS
-from meshfold_mesh.voter.store.ledger import Ledger
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.catalog.counted_messages import PARTS
+from meshfold_mesh.voter.store.jetstream.stream import StoreStream
+from meshfold_mesh.voter.store.ledger.ledger import Ledger
+from meshfold_mesh.voter.store.monitor import scrubber
 
 __all__ = ("measure",)
 

@@ -16,7 +16,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway import plan
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_connectors.gateway.state_changes import rebuilt_actors
-from meshfold_mesh.consumers.pipelines.rewinder import Rewinder
+from meshfold_mesh.consumers.pipelines.running.rewinder import Rewinder
 
 pytestmark = pytest.mark.slow
 

@@ -26,7 +26,7 @@ from meshfold_connectors.conformance.harness import Harness, until
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_connectors.gateway.state_changes import rebuilt_actors
 from meshfold_core.operators.operator import installed_actors
-from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import meshfold as mf
 from meshfold.testing import SimulatedSource
 from meshfold_mesh.connectors.claimed_keys import RETRY_S
 from meshfold_mesh.connectors.side_routes import refused_route
-from meshfold_mesh.voter.store.key_claims import RECLAIM_S
+from meshfold_mesh.voter.store.declarations.key_claims import RECLAIM_S
 
 RULES = """
     roles.all = { publishes = ["plant/>"], reads = ["plant/>"], reads_since = 2020-01-01, leads = ["*"] }

@@ -10,7 +10,7 @@ from meshfold.core.errors import MeshfoldError, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.consumers import CONSUMER_TASKS, CONSUMER_UNREGISTER, ConsumerName, SetTasks
-from meshfold_mesh.voter.store import record_quotas
+from meshfold_mesh.voter.store.catalog import record_quotas
 
 pytestmark = pytest.mark.slow
 

@@ -210,7 +210,7 @@ async def test_rule_5_checkpoints_have_only_the_changes_and_are_rare_while_nothi
     await job.store(1)
     await job.has_done(1)
     # Progress reports become rare with the time since the last result.
-    monkeypatch.setattr("meshfold_mesh.consumers.pipelines.output_progress.QUIET_SHARE", 1000)
+    monkeypatch.setattr("meshfold_mesh.consumers.pipelines.analysis.output_progress.QUIET_SHARE", 1000)
     monkeypatch.setattr(ChangelogState, "apply", measuring)
     for _ in range(20):
         job.source.bridge.graph.publish_many(NUMBERS, list(range(SILENT, SILENT + job.keys)))

@@ -29,7 +29,7 @@ from meshfold_mesh.consumers.checkpoints.records import commits_between, next_nu
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.consumers.failover import failover_supervisor
 from meshfold_mesh.consumers.failover.changelog import PAUSE_RECORDS
-from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol import limits
 from meshfold_mesh.protocol.commit_numbers import LEASE_COMMITS

@@ -22,8 +22,8 @@ from meshfold_core.model.failure_policy import Skip
 from meshfold_core.operators.key_state import KeyState
 from meshfold_core.operators.state_changes import StateChanges
 from meshfold_mesh.consumers.dead_letters import DeadLetters
-from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.node.apps.runner import App
 from meshfold_mesh.protocol.partition import Partition
-from meshfold_mesh.voter.store import consumer_creator
+from meshfold_mesh.voter.store.readers import consumer_creator
 
 pytestmark = pytest.mark.slow
 

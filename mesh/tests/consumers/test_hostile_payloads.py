@@ -18,7 +18,7 @@ from meshfold_mesh.live.payloads.server import PayloadServer
 from meshfold_mesh.protocol.declarations import DECLARATION_FIND, FindDeclaration
 from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.store import Retention
-from meshfold_mesh.voter.store.store_catalog import ROUTE_RECORD, _RouteOfLevel3
+from meshfold_mesh.voter.store.catalog.store_catalog import ROUTE_RECORD, _RouteOfLevel3
 from meshfold_security import Identity
 
 RULES = """

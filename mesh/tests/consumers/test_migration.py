@@ -20,7 +20,7 @@ from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoint
 from meshfold_mesh.consumers.failover.handover import ClaimedTask
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
-from meshfold_mesh.voter.store.sole_pipelines import SolePipelines
+from meshfold_mesh.voter.store.consumers.sole_pipelines import SolePipelines
 
 pytestmark = pytest.mark.slow
 

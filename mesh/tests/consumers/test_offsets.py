@@ -11,8 +11,8 @@ import meshfold as mf
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.mesh import Consumer
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.consumers.pipelines import live_inputs
-from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.inputs import live_inputs
+from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.protocol import consumer_findings
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_REGISTER,

@@ -213,7 +213,7 @@ async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag
     await plant.store([0])
     await plant.mesh.advance(3)
     # Progress reports become rare with the time since the last result of a partition.
-    monkeypatch.setattr("meshfold_mesh.consumers.pipelines.output_progress.QUIET_SHARE", 1000)
+    monkeypatch.setattr("meshfold_mesh.consumers.pipelines.analysis.output_progress.QUIET_SHARE", 1000)
     monkeypatch.setattr(TaskChangelog, "commit", counted)
     for number in range(25):
         await plant.store([number])

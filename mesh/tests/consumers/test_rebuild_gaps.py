@@ -7,7 +7,7 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.consumers.pipelines.lookback import window_ns
+from meshfold_mesh.consumers.pipelines.analysis.lookback import window_ns
 
 pytestmark = pytest.mark.slow
 

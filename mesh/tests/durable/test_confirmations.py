@@ -15,8 +15,10 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.durable.entry import LABEL_HEADER
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
-from meshfold_mesh.voter.store import header_reader, labels, stored_rows
-from meshfold_mesh.voter.store.header_puller import HeaderPuller
+from meshfold_mesh.voter.store.catalog import stored_rows
+from meshfold_mesh.voter.store.jetstream import header_reader
+from meshfold_mesh.voter.store.jetstream.header_puller import HeaderPuller
+from meshfold_mesh.voter.store.ledger import labels
 
 pytestmark = pytest.mark.slow
 
@@ -170,7 +172,7 @@ async def test_the_rounds_end_when_the_fleet_is_quiet(
 @pytest.mark.real_server("how the server ends a batch of headers")
 async def test_a_real_server_delivers_the_rounds(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(header_reader, "FLEET_SUBJECTS", 1)
-    monkeypatch.setattr("meshfold_mesh.voter.store.header_puller.BATCH_MESSAGES", 2)
+    monkeypatch.setattr("meshfold_mesh.voter.store.jetstream.header_puller.BATCH_MESSAGES", 2)
     route = mf.route("edge/power/watts", int, retention="7d")
     pulled: list[int] = []
     pull = HeaderPuller.pull

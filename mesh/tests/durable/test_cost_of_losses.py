@@ -12,9 +12,9 @@ from mesh.tests.support.recount import is_entry, miscounts, stored_messages
 from mesh.tests.support.store_faults import disk_of
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.durable.client.stream_message import StreamMessage
-from meshfold_mesh.voter.store import earlier_usages
-from meshfold_mesh.voter.store.ledger import Ledger
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog
+from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog
+from meshfold_mesh.voter.store.ledger import earlier_usages
+from meshfold_mesh.voter.store.ledger.ledger import Ledger
 from meshfold_testing.programs import BrokerProgram
 
 pytestmark = pytest.mark.slow

@@ -58,7 +58,7 @@ from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest
 from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.store import DURABLE_STORE, DURABLE_TRIM, TrimRequest
 from meshfold_mesh.transport.broker import server as embedded
-from meshfold_mesh.voter.store import scrubber, stream_monitor
+from meshfold_mesh.voter.store.monitor import scrubber, stream_monitor
 from meshfold_ops.cli.store_check import assess_store, inspect_store
 
 pytestmark = pytest.mark.slow
@@ -199,9 +199,9 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
 ) -> None:
     owns = iter([True, False])
     monkeypatch.setattr(
-        "meshfold_mesh.voter.store.owners.OwnershipHistory.owned", lambda *_: next(owns, True)
+        "meshfold_mesh.voter.store.ledger.owners.OwnershipHistory.owned", lambda *_: next(owns, True)
     )
-    monkeypatch.setattr("meshfold_mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
+    monkeypatch.setattr("meshfold_mesh.voter.store.ledger.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
@@ -236,7 +236,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The reader is to see the entry before the voter removes it.
-    monkeypatch.setattr("meshfold_mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
+    monkeypatch.setattr("meshfold_mesh.voter.store.ledger.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:

@@ -41,10 +41,11 @@ from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.protocol.store import DURABLE_STORE
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport.nats import NatsTransport
-from meshfold_mesh.voter.store import held_entries, ledger, stream_monitor
-from meshfold_mesh.voter.store.foreign_messages import BURST_MIN, patterns_of
-from meshfold_mesh.voter.store.store_times import StoreTimes
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.jetstream.store_times import StoreTimes
+from meshfold_mesh.voter.store.jetstream.stream import StoreStream
+from meshfold_mesh.voter.store.ledger import held_entries, ledger
+from meshfold_mesh.voter.store.ledger.foreign_messages import BURST_MIN, patterns_of
+from meshfold_mesh.voter.store.monitor import stream_monitor
 
 pytestmark = pytest.mark.slow
 

@@ -23,8 +23,8 @@ from meshfold_mesh.durable.offset import UnfinishedRange
 from meshfold_mesh.durable.reading.latest_table import LatestTable
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
-from meshfold_mesh.voter.store.counted_messages import SPANS_MAX
-from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_mesh.voter.store.catalog.counted_messages import SPANS_MAX
+from meshfold_mesh.voter.store.catalog.usage import RouteUsage
 from meshfold_ops.cli.store_check import StoreState, assess_store
 from meshfold_security.stamps import Stamp
 

@@ -13,8 +13,8 @@ from meshfold_core.errors import TransportTimeout
 from meshfold_mesh.durable.client.jetstream import JetStream
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import DURABLE_STORE
-from meshfold_mesh.voter.store import scrubber
-from meshfold_mesh.voter.store.route_usages import RouteUsages
+from meshfold_mesh.voter.store.monitor import scrubber
+from meshfold_mesh.voter.store.retention.route_usages import RouteUsages
 from meshfold_testing.broker.store import Stream
 from meshfold_testing.programs import BrokerProgram
 

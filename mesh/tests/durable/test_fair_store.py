@@ -34,9 +34,9 @@ from meshfold_mesh.protocol.store import (
     StreamOffset,
     WantedRetention,
 )
-from meshfold_mesh.voter.store import consumer_quotas
-from meshfold_mesh.voter.store.counted_messages import SPANS_MAX
-from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_mesh.voter.store.catalog.counted_messages import SPANS_MAX
+from meshfold_mesh.voter.store.catalog.usage import RouteUsage
+from meshfold_mesh.voter.store.readers import consumer_quotas
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import meshfold as mf
 from mesh.tests.support.store_faults import disk_of
 from mesh.tests.support.storing import values
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.jetstream.stream import StoreStream
 from meshfold_testing.broker.consumer import Consumer, ConsumerConfig
 from meshfold_testing.broker.store import Stream
 

@@ -8,7 +8,7 @@ import pytest
 
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.jetstream.stream import StoreStream
 from meshfold_testing.broker.errors import ApiError
 
 pytestmark = pytest.mark.slow

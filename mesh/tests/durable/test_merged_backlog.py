@@ -75,5 +75,5 @@ async def merges_in_order(mesh: SimulatedMesh) -> bool:
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("seeds", [range(6), range(6, 100)], ids=str)
 def test_no_entry_is_missed_or_overtaken(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.store.consumer_creator.FLEET_ROUTES_MIN", MACHINES)
+    monkeypatch.setattr("meshfold_mesh.voter.store.readers.consumer_creator.FLEET_ROUTES_MIN", MACHINES)
     assert all(simulate(merges_in_order, seed=seed) for seed in seeds)

@@ -24,7 +24,7 @@ from meshfold_mesh.protocol.store import (
     WantedRetention,
 )
 from meshfold_mesh.route_lookup.declarations import look_up
-from meshfold_mesh.voter.store import record_quotas
+from meshfold_mesh.voter.store.catalog import record_quotas
 
 RULES = """
 [roles.office]

@@ -16,7 +16,7 @@ from meshfold.testing import CommandFailed, SimulatedMesh
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.jetstream.stream import StoreStream
 from meshfold_testing.broker.store import Stream
 
 pytestmark = pytest.mark.slow

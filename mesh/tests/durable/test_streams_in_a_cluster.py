@@ -15,8 +15,8 @@ from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Event
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold_mesh.voter.store import stream_monitor
-from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.jetstream.stream import StoreStream
+from meshfold_mesh.voter.store.monitor import stream_monitor
 
 pytestmark = pytest.mark.slow
 

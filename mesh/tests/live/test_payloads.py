@@ -254,7 +254,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
     mesh: LocalMesh, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(vars(PAYLOAD), "timeout_s", 0.2)
-    monkeypatch.setattr("meshfold_mesh.voter.store.stream_monitor.SETTLE_S", WAIT_S)
+    monkeypatch.setattr("meshfold_mesh.voter.store.monitor.stream_monitor.SETTLE_S", WAIT_S)
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
             shared = edge.bridge.share(STORED_SCANS)

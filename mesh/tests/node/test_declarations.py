@@ -10,7 +10,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.declarations import DeclaredRoute
 from meshfold_mesh.route_lookup.declarations import declarations, look_up
-from meshfold_mesh.voter.store.declaration_handlers import DeclarationHandlers
+from meshfold_mesh.voter.store.declarations.declaration_handlers import DeclarationHandlers
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ from meshfold.core import Address
 from meshfold.core.errors import DecodeError, FrameRejected
 from meshfold_mesh.durable.entry import EntryHeader, EntryLabel, EntryRows, unpack
 from meshfold_mesh.durable.reading.home_position import unpack_entries
+from meshfold_mesh.sites.connection.packets import PACKET, Segment
+from meshfold_mesh.sites.connection.stream import InboundStream
 from meshfold_mesh.sites.messages import MESSAGES, STATEMENT, Bundle, ChannelOffset, Signed, short_voucher
-from meshfold_mesh.sites.packets import PACKET, Segment
-from meshfold_mesh.sites.stream import InboundStream
 from meshfold_native import check_labels, report_gaps
 from meshfold_security import Identity
 from meshfold_security.derived_keys import EnrolKey

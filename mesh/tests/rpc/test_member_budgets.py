@@ -33,7 +33,7 @@ from meshfold_mesh.protocol.limits import (
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.voter.policy.key_rotation import RotationPlan
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog
+from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog
 
 QUOTE = mf.call("pricing/sales/quote", int, int)
 RULES = """

@@ -15,9 +15,9 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.durable import Retention
 from meshfold_mesh.protocol.links import LINK_REVOKED, ReportRevocations
 from meshfold_mesh.protocol.site_names import mirror_of
-from meshfold_mesh.sites.folder import LinkFolder
-from meshfold_mesh.sites.journal import open_journal
-from meshfold_mesh.sites.mirror import wrap
+from meshfold_mesh.sites.state.folder import LinkFolder
+from meshfold_mesh.sites.state.journal import open_journal
+from meshfold_mesh.sites.state.mirror import wrap
 from meshfold_security.revocations import FormerProducer, Revocations
 
 pytestmark = pytest.mark.slow

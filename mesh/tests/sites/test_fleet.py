@@ -16,8 +16,8 @@ from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout, Wir
 from meshfold.testing import CommandFailed, SimulatedMesh
 from meshfold_mesh.protocol.link_token import SiteToken
 from meshfold_mesh.rules import parse_rules
-from meshfold_mesh.sites.folder import LinkFolder
-from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.state.folder import LinkFolder
+from meshfold_mesh.sites.state.journal import open_journal
 from meshfold_mesh.telemetry.metrics import render
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants
 from meshfold_mesh.voter.links import link_handlers

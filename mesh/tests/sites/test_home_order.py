@@ -19,7 +19,7 @@ from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.durable.reading import home_order
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import DURABLE_STATE, DURABLE_STORE, RouteStateQuery, StreamOffset
-from meshfold_mesh.sites import incoming_progress
+from meshfold_mesh.sites.receiving import incoming_progress
 
 pytestmark = pytest.mark.slow
 

@@ -11,11 +11,11 @@ from meshfold.core.errors import WouldBlock
 from meshfold.testing import SimulatedMesh
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.links import SignedRevocations
-from meshfold_mesh.sites import revocations
-from meshfold_mesh.sites.channel import Channel
-from meshfold_mesh.sites.journal import LinkJournal
+from meshfold_mesh.sites.forwarding import revocations
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.messages import Bundle
+from meshfold_mesh.sites.state.channel import Channel
+from meshfold_mesh.sites.state.journal import LinkJournal
 from meshfold_mesh.voter.state.link_registry import LinkRegistry
 from meshfold_security import voucher
 from meshfold_security.frame import SIGNATURE_BYTES

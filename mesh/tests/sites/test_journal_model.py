@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 
 from meshfold_mesh.durable.entry import pack, unpack
 from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition, pack_entries
-from meshfold_mesh.sites import journal
-from meshfold_mesh.sites.channel import Channel, Statement
-from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.messages import Bundle, ChannelOffset
+from meshfold_mesh.sites.state import journal
+from meshfold_mesh.sites.state.channel import Channel, Statement
+from meshfold_mesh.sites.state.journal import LinkJournal
 from security.tests.parties import Mesh
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,8 @@ from meshfold_core.record_codec import without_level
 from meshfold_mesh.durable.offset import SequenceRanges
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites import Budget, LinkRules
-from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.connection.packets import PACKET
+from meshfold_mesh.sites.connection.peer_connection import VERSION
 from meshfold_mesh.sites.messages import (
     RANGES_MAX,
     STATEMENT,
@@ -25,8 +26,7 @@ from meshfold_mesh.sites.messages import (
     Offer,
     Signed,
 )
-from meshfold_mesh.sites.packets import PACKET
-from meshfold_mesh.sites.peer_connection import VERSION
+from meshfold_mesh.sites.state.journal import open_journal
 from meshfold_security.tunnel import check_statement, link_id
 
 pytestmark = pytest.mark.slow

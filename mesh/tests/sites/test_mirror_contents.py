@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from meshfold_mesh.protocol.store import Retention, RouteState, StreamOffset
-from meshfold_mesh.sites.channel import Channel
 from meshfold_mesh.sites.messages import ChannelOffset
-from meshfold_mesh.sites.mirror_contents import EntryRange, MirrorContents
-from meshfold_mesh.sites.replacements import POSITIONS_MAX, ReplacementFinder
+from meshfold_mesh.sites.sending.replacements import POSITIONS_MAX, ReplacementFinder
+from meshfold_mesh.sites.state.channel import Channel
+from meshfold_mesh.sites.state.mirror_contents import EntryRange, MirrorContents
 
 
 @pytest.mark.slow

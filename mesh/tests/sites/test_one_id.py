@@ -15,9 +15,9 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.producer_groups import consumer_group_name
-from meshfold_mesh.sites.channel import Channel
-from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.messages import Bundle
+from meshfold_mesh.sites.state.channel import Channel
+from meshfold_mesh.sites.state.journal import LinkJournal
 from meshfold_security import Issuer
 from meshfold_security.voucher import Voucher
 

@@ -15,9 +15,9 @@ from mesh.tests.support.plain_server import PlainServer, write_pair
 from mesh.tests.support.storing import eventually
 from meshfold.core.errors import ConfigError
 from meshfold_core.concurrency.scope import Scope
-from meshfold_mesh.sites import relay_connection
-from meshfold_mesh.sites.relay_access import RelayAccess, check_relay
-from meshfold_mesh.sites.relay_connection import RelayConnection
+from meshfold_mesh.sites.connection import relay_connection
+from meshfold_mesh.sites.connection.relay_access import RelayAccess, check_relay
+from meshfold_mesh.sites.connection.relay_connection import RelayConnection
 from meshfold_mesh.transport.broker.jwt import key_text
 from meshfold_security.tunnel import Card
 

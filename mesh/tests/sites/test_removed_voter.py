@@ -24,12 +24,12 @@ from meshfold_mesh.protocol.links import (
 )
 from meshfold_mesh.protocol.members import INVITE_PUT
 from meshfold_mesh.protocol.site_names import mirror_of
-from meshfold_mesh.sites.folder import LinkFolder
-from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.connection.relay_connection import subject_prefix
 from meshfold_mesh.sites.messages import Bundle
-from meshfold_mesh.sites.mirror import wrap
 from meshfold_mesh.sites.relay_client import RelayPlan, with_servers
-from meshfold_mesh.sites.relay_connection import subject_prefix
+from meshfold_mesh.sites.state.folder import LinkFolder
+from meshfold_mesh.sites.state.journal import open_journal
+from meshfold_mesh.sites.state.mirror import wrap
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.policy.invite_log import INVITES
 from meshfold_security import unseal_secret

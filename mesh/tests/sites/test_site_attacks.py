@@ -30,8 +30,8 @@ from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.store_check import DURABLE_CHECK, CheckStream
 from meshfold_mesh.sites import relay_client
 from meshfold_mesh.sites.exchange import SiteCall
+from meshfold_mesh.sites.forwarding.queries import SiteQueries
 from meshfold_mesh.sites.link import SiteLink
-from meshfold_mesh.sites.queries import SiteQueries
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_mesh.protocol.limits import SITE_CALLS
 from meshfold_mesh.protocol.link_token import SiteIntroduction, SiteToken
-from meshfold_mesh.sites.relay_connection import caller, subject_prefix
+from meshfold_mesh.sites.connection.relay_connection import caller, subject_prefix
 from meshfold_mesh.voter.links.link_handlers import LinkHandlers
 from meshfold_security.tunnel import KNOCK, LinkKey, Tunnel, write_application
 

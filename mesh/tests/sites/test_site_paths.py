@@ -48,12 +48,12 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.protocol.store_check import CheckResponse
-from meshfold_mesh.sites.importer import ChannelImporter
-from meshfold_mesh.sites.journal import open_journal
-from meshfold_mesh.sites.relay_connection import SUBJECTS_DENIED
+from meshfold_mesh.sites.connection.relay_connection import SUBJECTS_DENIED
+from meshfold_mesh.sites.receiving.importer import ChannelImporter
+from meshfold_mesh.sites.state.journal import open_journal
 from meshfold_mesh.transport import Login, NatsTransport
 from meshfold_mesh.transport.broker import Permissions
-from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.ledger.ledger import Ledger
 
 pytestmark = pytest.mark.slow
 FROM_OSLO = COUNTS.at_site("oslo")

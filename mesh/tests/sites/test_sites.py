@@ -59,10 +59,10 @@ from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.traces import Span, TraceQuery
 from meshfold_mesh.protocol.vouchers import OpenVoucher, VouchRequest
 from meshfold_mesh.sites import LinkRules
-from meshfold_mesh.sites.collector import FrameCollector
-from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.messages import Bundle
-from meshfold_mesh.sites.mirror import wrap
+from meshfold_mesh.sites.sending.collector import FrameCollector
+from meshfold_mesh.sites.state.journal import open_journal
+from meshfold_mesh.sites.state.mirror import wrap
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.lookup.traces import find_spans
 

@@ -5,7 +5,7 @@ from meshfold.mesh import Consumer, Node
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
-from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 from meshfold_mesh.node.local_mesh import LocalMesh
 

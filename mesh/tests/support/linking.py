@@ -37,12 +37,12 @@ from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, RulesQuery, RulesText
 from meshfold_mesh.rules.verbs import spell
 from meshfold_mesh.sites import LinkFolder, LinkRules
+from meshfold_mesh.sites.connection.relay_access import RelayAccess
 from meshfold_mesh.sites.endpoint import Endpoint, Now
-from meshfold_mesh.sites.folder import LinkSettings
-from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.messages import Bundle
-from meshfold_mesh.sites.relay_access import RelayAccess
 from meshfold_mesh.sites.server import run_links
+from meshfold_mesh.sites.state.folder import LinkSettings
+from meshfold_mesh.sites.state.journal import LinkJournal
 from meshfold_mesh.transport import Login, NatsTransport
 from meshfold_mesh.transport.broker import Permissions
 from meshfold_mesh.transport.broker.server import find_server, guarded

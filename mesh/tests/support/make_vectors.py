@@ -14,9 +14,9 @@ from meshfold_mesh.durable.entry import EntryHeader, EntryLabel, EntryRows, Prod
 from meshfold_mesh.durable.position import ProducerPosition
 from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition, pack_entries
 from meshfold_mesh.sites import messages
-from meshfold_mesh.sites.packets import PACKET, Acknowledgement, Packet, Ping, Segment
+from meshfold_mesh.sites.connection.packets import PACKET, Acknowledgement, Packet, Ping, Segment
+from meshfold_mesh.sites.connection.stream import OutboundStream
 from meshfold_mesh.sites.rules import Budget
-from meshfold_mesh.sites.stream import OutboundStream
 from meshfold_native import Gap, Report, end_report
 from meshfold_security import Header, KeyTree
 from meshfold_security.derived_keys import EnrolKey

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from mesh.tests.support.node_parts import services_of
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.durable.ranges import SeqRange, difference, union
-from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_mesh.voter.store.catalog.usage import RouteUsage
 from meshfold_testing.broker.store import Record
 from meshfold_testing.programs import BrokerProgram
 

@@ -4,7 +4,7 @@ from operator import attrgetter
 
 import msgspec
 
-from meshfold_mesh.voter.store.store_catalog import USAGE_RECORD
+from meshfold_mesh.voter.store.catalog.store_catalog import USAGE_RECORD
 
 TAG = b"meter..."
 #: By the name of each field except `recorded`: where it is now, and a value that no other field has.

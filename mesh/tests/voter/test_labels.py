@@ -12,8 +12,8 @@ from msgspec import structs
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import LABEL_HEADER, ROWS_NUMBER_MAX, EntryLabel, EntryRows, ticket_for
 from meshfold_mesh.protocol.store import Retention
-from meshfold_mesh.voter.store.labels import labelled
-from meshfold_mesh.voter.store.store_catalog import RouteRecord
+from meshfold_mesh.voter.store.catalog.store_catalog import RouteRecord
+from meshfold_mesh.voter.store.ledger.labels import labelled
 
 SUBJECT = "mf.cluster.s.token.address"
 RECORD = RouteRecord("at_least_once", Retention(1.0), "sealed", b"secret", "edge", "edge")

@@ -29,14 +29,14 @@ from meshfold_mesh.protocol.store import Quota, Retention, Writer
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store import foreign_messages, ledger
-from meshfold_mesh.voter.store.counted_messages import CountedMessages
-from meshfold_mesh.voter.store.entry_sum import EntrySum
-from meshfold_mesh.voter.store.expiry_schedule import ExpirySchedule
-from meshfold_mesh.voter.store.ledger import IDLE_HEAD_MS, SKEW_MS_MAX, Ledger
-from meshfold_mesh.voter.store.quotas import Quotas
-from meshfold_mesh.voter.store.revocation_times import RevocationTimes
-from meshfold_mesh.voter.store.store_catalog import RouteRecord, StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.catalog.counted_messages import CountedMessages
+from meshfold_mesh.voter.store.catalog.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.catalog.store_catalog import RouteRecord, StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.ledger import foreign_messages, ledger
+from meshfold_mesh.voter.store.ledger.ledger import IDLE_HEAD_MS, SKEW_MS_MAX, Ledger
+from meshfold_mesh.voter.store.retention.entry_sum import EntrySum
+from meshfold_mesh.voter.store.retention.expiry_schedule import ExpirySchedule
+from meshfold_mesh.voter.store.retention.quotas import Quotas
 from meshfold_security import Capability
 from meshfold_security.grant_store import GrantStore, Policy
 from security.tests.parties import CLUSTER, NOW_MS, Mesh

@@ -8,7 +8,7 @@ import pytest
 
 from meshfold_mesh.durable.entry import EntryRows
 from meshfold_mesh.protocol.store import StreamOffset
-from meshfold_mesh.voter.store.recorded_rows import RecordedRows
+from meshfold_mesh.voter.store.catalog.recorded_rows import RecordedRows
 
 METER = b"meter..."
 

@@ -14,10 +14,11 @@ from meshfold_consensus.raft_log import RaftLog
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
-from meshfold_mesh.voter.store import ledger, round_limiter, stream_monitor
-from meshfold_mesh.voter.store.counting_lag import CountingLag
-from meshfold_mesh.voter.store.ledger import Ledger
-from meshfold_mesh.voter.store.round_limiter import RoundLimiter
+from meshfold_mesh.voter.store.ledger import ledger
+from meshfold_mesh.voter.store.ledger.counting_lag import CountingLag
+from meshfold_mesh.voter.store.ledger.ledger import Ledger
+from meshfold_mesh.voter.store.monitor import round_limiter, stream_monitor
+from meshfold_mesh.voter.store.monitor.round_limiter import RoundLimiter
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from meshfold_mesh.durable.entry import EntryRows
 from meshfold_mesh.protocol.store import Retention, StreamOffset
 from meshfold_mesh.protocol.stored_rows import StoredRowsResponse
-from meshfold_mesh.voter.store.stored_rows import WRITER_RANGES_MAX, StoredRows
-from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_mesh.voter.store.catalog.stored_rows import WRITER_RANGES_MAX, StoredRows
+from meshfold_mesh.voter.store.catalog.usage import RouteUsage
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ import msgspec
 
 from mesh.tests.support.usage_of_level_3 import FIELDS, TAG, understood_usage
 from meshfold_mesh.durable.entry import EntryRows
-from meshfold_mesh.voter.store.store_catalog import USAGE_RECORD
-from meshfold_mesh.voter.store.usage_of_level_3 import UsageOfLevel3
+from meshfold_mesh.voter.store.catalog.store_catalog import USAGE_RECORD
+from meshfold_mesh.voter.store.catalog.usage_of_level_3 import UsageOfLevel3
 
 
 def test_no_field_of_level_3_is_lost() -> None:

@@ -26,9 +26,9 @@ from meshfold_mesh.durable.disk.local_store import LocalStore
 from meshfold_mesh.durable.disk.write_ahead_log import Row
 from meshfold_mesh.member.enrolment.backup_file import create_backup, open_backup
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
-from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
-from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.rules import LinkRules
+from meshfold_mesh.sites.state.folder import LinkFolder, LinkSettings
+from meshfold_mesh.sites.state.journal import open_journal
 from meshfold_ops.cli.app import command_tree
 from meshfold_security.tunnel import Card
 from ops.tests.support.packing import network_source

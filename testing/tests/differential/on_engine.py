@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import meshfold as mf
 from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.operators.graph_state import GraphState, capture_state, restore_state
-from meshfold_mesh.consumers.pipelines.lookback import lookahead_ns
+from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
     STORE_PRODUCER,

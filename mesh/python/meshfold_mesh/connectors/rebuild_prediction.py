@@ -7,8 +7,12 @@ from meshfold_core.kernel.kernel import set_hooks
 from meshfold_core.model.clocks import ManualClock
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.operators.operator import Background
-from meshfold_mesh.consumers.pipelines.actor_changes import ActorChanges, ActorDefinition, actor_definitions
-from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.analysis.actor_changes import (
+    ActorChanges,
+    ActorDefinition,
+    actor_definitions,
+)
+from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.operators_task import Build
 
 __all__ = ("predict_rebuild",)

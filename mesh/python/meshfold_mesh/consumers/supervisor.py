@@ -21,8 +21,8 @@ from meshfold_core.errors import (
 from meshfold_core.logs import get_logger
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.registration import Registration
-from meshfold_mesh.consumers.repair import discard_if_requested, is_repairable, is_state_loss
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.salvage import discard_if_requested, is_repairable, is_state_loss
 from meshfold_mesh.protocol.consumers import SECOND_NODE
 
 __all__ = ("WAIT_S", "TaskSupervisor", "is_transient")

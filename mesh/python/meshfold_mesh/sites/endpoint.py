@@ -11,8 +11,9 @@ from typing import Final
 
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.protocol.site_names import METADATA
-from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal
-from meshfold_mesh.sites.liveness import SILENT_INTERVALS
+from meshfold_mesh.sites.connection.liveness import SILENT_INTERVALS
+from meshfold_mesh.sites.connection.meter import BudgetMeter, Now
+from meshfold_mesh.sites.connection.peer_connection import PeerConnection
 from meshfold_mesh.sites.messages import (
     FRAGMENT_BYTES_MIN,
     PROBLEM_CHARACTERS_MAX,
@@ -28,13 +29,12 @@ from meshfold_mesh.sites.messages import (
     Signed,
     StoredReport,
 )
-from meshfold_mesh.sites.meter import BudgetMeter, Now
-from meshfold_mesh.sites.peer_connection import PeerConnection
-from meshfold_mesh.sites.receiver import ChannelReceiver
+from meshfold_mesh.sites.receiving.receiver import ChannelReceiver
 from meshfold_mesh.sites.rpc_messages import RpcMessage, RpcQueue, RpcReassembler
 from meshfold_mesh.sites.rules import ORDINARY, LinkRules
-from meshfold_mesh.sites.sender import WAITING_INTERVALS, ChannelSender
-from meshfold_mesh.sites.statement_sender import Collected, StatementSender
+from meshfold_mesh.sites.sending.sender import WAITING_INTERVALS, ChannelSender
+from meshfold_mesh.sites.sending.statement_sender import Collected, StatementSender
+from meshfold_mesh.sites.state.journal import CHANNELS_MAX, LinkJournal
 from meshfold_security.tunnel import Tunnel, check_statement
 
 __all__ = ("BUDGET", "Endpoint", "Now")

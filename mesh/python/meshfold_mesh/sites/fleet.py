@@ -24,15 +24,15 @@ from meshfold_mesh.protocol.store_check import (
     CheckStream,
     ExpectedEntry,
 )
-from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
-from meshfold_mesh.sites.importer import ChannelImporter
-from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.connection.relay_access import RelayAccess
 from meshfold_mesh.sites.link import RETRY_S, PlannedEnd, SiteLink
 from meshfold_mesh.sites.parts import LinkParts
-from meshfold_mesh.sites.relay_access import RelayAccess
+from meshfold_mesh.sites.receiving.importer import ChannelImporter
 from meshfold_mesh.sites.relay_client import RelayClient, RelayPlan, trusted_relays, with_servers
 from meshfold_mesh.sites.report import STORE
-from meshfold_mesh.sites.store_follower import StoreFollower
+from meshfold_mesh.sites.sending.store_follower import StoreFollower
+from meshfold_mesh.sites.state.folder import LinkFolder, LinkSettings
+from meshfold_mesh.sites.state.journal import open_journal
 from meshfold_security import Identity
 
 __all__ = ("LinkFleet",)

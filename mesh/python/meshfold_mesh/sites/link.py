@@ -25,22 +25,22 @@ from meshfold_mesh.protocol.link_table import LinkTable
 from meshfold_mesh.protocol.links import LinkedSite, PlannedLink
 from meshfold_mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of, origin_of
 from meshfold_mesh.protocol.store import ListedRoute
+from meshfold_mesh.sites.connection.relay_connection import RelayConnection
 from meshfold_mesh.sites.exchange import SiteExchange
-from meshfold_mesh.sites.exporter import ChannelExporter
-from meshfold_mesh.sites.folder import LinkSettings
-from meshfold_mesh.sites.importer import ChannelImporter
-from meshfold_mesh.sites.incoming_progress import IncomingProgress
-from meshfold_mesh.sites.journal import CHANNELS_MAX, LinkJournal
 from meshfold_mesh.sites.messages import CompactRetention
-from meshfold_mesh.sites.outgoing_progress import OutgoingProgress
 from meshfold_mesh.sites.parts import LinkParts
-from meshfold_mesh.sites.receiver import BEHIND
-from meshfold_mesh.sites.relay_connection import RelayConnection
+from meshfold_mesh.sites.receiving.importer import ChannelImporter
+from meshfold_mesh.sites.receiving.incoming_progress import IncomingProgress
+from meshfold_mesh.sites.receiving.receiver import BEHIND
 from meshfold_mesh.sites.report import STORING, describe
 from meshfold_mesh.sites.rpc_messages import RpcMessage
 from meshfold_mesh.sites.rules import covered
 from meshfold_mesh.sites.running_end import RunningEnd
-from meshfold_mesh.sites.store_follower import StoreFollower
+from meshfold_mesh.sites.sending.exporter import ChannelExporter
+from meshfold_mesh.sites.sending.outgoing_progress import OutgoingProgress
+from meshfold_mesh.sites.sending.store_follower import StoreFollower
+from meshfold_mesh.sites.state.folder import LinkSettings
+from meshfold_mesh.sites.state.journal import CHANNELS_MAX, LinkJournal
 from meshfold_security import Identity
 from meshfold_security.tunnel import LinkKey, Tunnel
 

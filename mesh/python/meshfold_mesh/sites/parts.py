@@ -18,11 +18,11 @@ from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
-from meshfold_mesh.sites.channel import Channel
-from meshfold_mesh.sites.collector import FrameCollector
-from meshfold_mesh.sites.exporter import ChannelExporter
-from meshfold_mesh.sites.folder import LinkSettings
-from meshfold_mesh.sites.journal import LinkJournal
+from meshfold_mesh.sites.sending.collector import FrameCollector
+from meshfold_mesh.sites.sending.exporter import ChannelExporter
+from meshfold_mesh.sites.state.channel import Channel
+from meshfold_mesh.sites.state.folder import LinkSettings
+from meshfold_mesh.sites.state.journal import LinkJournal
 from meshfold_security import Identity
 
 if TYPE_CHECKING:

@@ -16,11 +16,11 @@ from meshfold_mesh.protocol.limits import OPEN_ADMISSIONS, SITE_ADMISSIONS
 from meshfold_mesh.protocol.link_table import LinkTable
 from meshfold_mesh.protocol.link_token import SiteIntroduction
 from meshfold_mesh.protocol.links import LINK_ADMIT, AdmitSite, LinkedSite, LinkPlan, PlannedLink
+from meshfold_mesh.sites.connection.listener import serve
+from meshfold_mesh.sites.connection.relay_access import RelayAccess
+from meshfold_mesh.sites.connection.relay_connection import RelayConnection, caller, subject_prefix
 from meshfold_mesh.sites.link import RETRY_S
-from meshfold_mesh.sites.listener import serve
 from meshfold_mesh.sites.parts import LinkParts
-from meshfold_mesh.sites.relay_access import RelayAccess
-from meshfold_mesh.sites.relay_connection import RelayConnection, caller, subject_prefix
 from meshfold_security.tunnel import Application, Card, LinkKey, read_application
 
 __all__ = ("RelayClient", "RelayPlan", "trusted_relays", "with_servers")

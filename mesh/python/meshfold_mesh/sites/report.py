@@ -13,11 +13,9 @@ from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.link_report import ChannelRow, LinkReport, LinkState, SiteBudget
 from meshfold_mesh.protocol.site_names import METADATA, address_of, mirror_of
 from meshfold_mesh.protocol.store import Retention
-from meshfold_mesh.sites.channel import Channel
+from meshfold_mesh.sites.connection.liveness import SILENT_INTERVALS
+from meshfold_mesh.sites.connection.peer_connection import VERSION
 from meshfold_mesh.sites.endpoint import BUDGET
-from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
-from meshfold_mesh.sites.journal import LinkJournal, LinkTotals, open_journal
-from meshfold_mesh.sites.liveness import SILENT_INTERVALS
 from meshfold_mesh.sites.messages import (
     STATEMENT,
     Bundle,
@@ -26,7 +24,9 @@ from meshfold_mesh.sites.messages import (
     Offer,
     events_of,
 )
-from meshfold_mesh.sites.peer_connection import VERSION
+from meshfold_mesh.sites.state.channel import Channel
+from meshfold_mesh.sites.state.folder import LinkFolder, LinkSettings
+from meshfold_mesh.sites.state.journal import LinkJournal, LinkTotals, open_journal
 from meshfold_security import Header
 from meshfold_security.tunnel import check_statement, link_id
 

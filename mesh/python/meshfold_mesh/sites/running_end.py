@@ -10,13 +10,13 @@ from typing import Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.sites.connection.relay_connection import RelayConnection
+from meshfold_mesh.sites.connection.window import WINDOW_BYTES_MAX
 from meshfold_mesh.sites.endpoint import Endpoint, Now
-from meshfold_mesh.sites.journal import LinkJournal
-from meshfold_mesh.sites.relay_connection import RelayConnection
 from meshfold_mesh.sites.rpc_messages import RpcMessage
 from meshfold_mesh.sites.rules import LinkRules
-from meshfold_mesh.sites.statement_sender import Collected
-from meshfold_mesh.sites.window import WINDOW_BYTES_MAX
+from meshfold_mesh.sites.sending.statement_sender import Collected
+from meshfold_mesh.sites.state.journal import LinkJournal
 from meshfold_security.tunnel import Tunnel
 
 __all__ = ("RunningEnd",)

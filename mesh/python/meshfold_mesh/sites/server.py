@@ -17,14 +17,14 @@ from meshfold_mesh.protocol.link_report import LinkReport, LinkSummary
 from meshfold_mesh.protocol.links import LINK_PLAN, LINK_SHOW, LinkPlan, LinkPlanQuery, SiteQuery
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION
 from meshfold_mesh.rpc.voter_client import TRANSIENT
-from meshfold_mesh.sites.crossing_calls import CrossingCalls
+from meshfold_mesh.sites.connection.relay_access import RelayAccess
 from meshfold_mesh.sites.fleet import LinkFleet
-from meshfold_mesh.sites.format_levels import SiteLevels
+from meshfold_mesh.sites.forwarding.crossing_calls import CrossingCalls
+from meshfold_mesh.sites.forwarding.format_levels import SiteLevels
+from meshfold_mesh.sites.forwarding.queries import SiteQueries
+from meshfold_mesh.sites.forwarding.revocations import CrossingRevocations
 from meshfold_mesh.sites.link import RETRY_S, SiteLink
 from meshfold_mesh.sites.parts import LinkNode, LinkParts
-from meshfold_mesh.sites.queries import SiteQueries
-from meshfold_mesh.sites.relay_access import RelayAccess
-from meshfold_mesh.sites.revocations import CrossingRevocations
 from meshfold_security import Identity
 
 __all__ = ("run_links",)

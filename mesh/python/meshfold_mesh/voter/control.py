@@ -43,7 +43,7 @@ from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog, generation_version
+from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog, generation_version
 from meshfold_security import Grant, Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")

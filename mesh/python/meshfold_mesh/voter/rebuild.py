@@ -43,7 +43,7 @@ from meshfold_mesh.voter.policy.policy_rules import shreddable_below
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, POLICY_KEY, VOTERS_KEY
 from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS
 from meshfold_mesh.voter.raft.transport import raft_id
-from meshfold_mesh.voter.store.store_catalog import heads_after_rebuild
+from meshfold_mesh.voter.store.catalog.store_catalog import heads_after_rebuild
 from meshfold_security import Authority, Epochs, KeyRotation, KeyStore, KeyTree, PolicyRecord, voters_hash
 from meshfold_security.stamps import first_stamp
 from meshfold_security.voter_list import Voter, VoterList

@@ -23,8 +23,8 @@ from meshfold_mesh.consumers.failover.failover_supervisor import FailoverSupervi
 from meshfold_mesh.consumers.failover.migration import MigrationToBroker
 from meshfold_mesh.consumers.failover.reassignment import Reassignment
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.repair import accepts_state_loss, is_state_loss, pending_repair
 from meshfold_mesh.consumers.runner import TaskDefinition
+from meshfold_mesh.consumers.salvage import accepts_state_loss, is_state_loss, pending_repair
 from meshfold_mesh.consumers.supervisor import WAIT_S, is_transient
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant

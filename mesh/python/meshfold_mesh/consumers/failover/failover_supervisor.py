@@ -23,8 +23,8 @@ from meshfold_mesh.consumers.failover.changelog import LARGE_STATE_BYTES, TaskCh
 from meshfold_mesh.consumers.failover.local_copy import LocalCopy
 from meshfold_mesh.consumers.failover.roster import Roster, TaskReport
 from meshfold_mesh.consumers.failover.standby import Standby
-from meshfold_mesh.consumers.repair import pending_repair
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.salvage import pending_repair
 from meshfold_mesh.consumers.supervisor import TaskSupervisor
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
 from meshfold_mesh.durable import Retention

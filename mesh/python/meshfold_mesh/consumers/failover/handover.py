@@ -41,8 +41,8 @@ from meshfold_mesh.consumers.partitions.assignment import (
 )
 from meshfold_mesh.consumers.partitions.filtered_offsets import completed, reduced
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, is_function
-from meshfold_mesh.consumers.repair import accepts_state_loss
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
+from meshfold_mesh.consumers.salvage import accepts_state_loss
 from meshfold_mesh.durable import ReaderOffset
 
 __all__ = (

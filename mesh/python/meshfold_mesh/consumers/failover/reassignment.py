@@ -25,8 +25,8 @@ from meshfold_mesh.consumers.failover.handover import (
     require_valid_assignment,
 )
 from meshfold_mesh.consumers.partitions.assignment import Assignment
-from meshfold_mesh.consumers.repair import is_state_loss
 from meshfold_mesh.consumers.runner import TaskDefinition
+from meshfold_mesh.consumers.salvage import is_state_loss
 from meshfold_mesh.consumers.supervisor import RETRY_S, is_transient
 
 __all__ = ("Reassignment",)

@@ -17,26 +17,26 @@ from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
-from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
-from meshfold_mesh.consumers.pipelines.live_inputs import subscribe
-from meshfold_mesh.consumers.pipelines.missing_input import ALL_INPUTS, InputGap, MissingInput
-from meshfold_mesh.consumers.pipelines.new_inputs import extended_offset
-from meshfold_mesh.consumers.pipelines.output_progress import report_batch
-from meshfold_mesh.consumers.pipelines.partition_inputs import PartitionInputs
+from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
+from meshfold_mesh.consumers.pipelines.analysis.state_sources import is_window_output
+from meshfold_mesh.consumers.pipelines.inputs.live_inputs import subscribe
+from meshfold_mesh.consumers.pipelines.inputs.partition_inputs import PartitionInputs
+from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
+from meshfold_mesh.consumers.pipelines.inputs.unpartitioned_inputs import UnpartitionedInputs
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
-from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
-from meshfold_mesh.consumers.pipelines.result_repeats import ResultRepeats
-from meshfold_mesh.consumers.pipelines.rewind import Rewind
-from meshfold_mesh.consumers.pipelines.saved_operators import is_widened, saved_widths
-from meshfold_mesh.consumers.pipelines.state_loss import require_no_loss
-from meshfold_mesh.consumers.pipelines.state_sources import is_window_output
-from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
+from meshfold_mesh.consumers.pipelines.rebuild.missing_input import ALL_INPUTS, InputGap, MissingInput
+from meshfold_mesh.consumers.pipelines.rebuild.new_inputs import extended_offset
+from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepeats
+from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import is_widened, saved_widths
+from meshfold_mesh.consumers.pipelines.rebuild.state_loss import require_no_loss
+from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
-from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold_mesh.consumers.pipelines.unpartitioned_inputs import UnpartitionedInputs
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, producer_shares
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.earlier_runs import QUERY_S

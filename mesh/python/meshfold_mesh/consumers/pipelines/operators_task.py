@@ -29,15 +29,15 @@ from meshfold_mesh.consumers.packed import convert_event, described, split_descr
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keyless import Keyless, is_table, keyless_policy
 from meshfold_mesh.consumers.partitions.keys import Partitioner
-from meshfold_mesh.consumers.pipelines.actor_changes import actor_definitions, digest
-from meshfold_mesh.consumers.pipelines.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.failed_ticks import FailedTicks, UncollectedTicks
-from meshfold_mesh.consumers.pipelines.initial_events import InitialEvents
-from meshfold_mesh.consumers.pipelines.lookback import is_stateful, is_stateless, uses_clock
-from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
-from meshfold_mesh.consumers.pipelines.route_selection import RouteSelection
-from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
-from meshfold_mesh.consumers.pipelines.state_sources import (
+from meshfold_mesh.consumers.pipelines.actors.failed_ticks import FailedTicks, UncollectedTicks
+from meshfold_mesh.consumers.pipelines.actors.initial_events import InitialEvents
+from meshfold_mesh.consumers.pipelines.actors.task_actors import TaskActors
+from meshfold_mesh.consumers.pipelines.analysis.actor_changes import actor_definitions, digest
+from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.analysis.lookback import is_stateful, is_stateless, uses_clock
+from meshfold_mesh.consumers.pipelines.analysis.output_progress import OutputProgress
+from meshfold_mesh.consumers.pipelines.analysis.route_selection import RouteSelection
+from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
     RebuildNeeds,
     depends_on_clock,
     filters_windows,
@@ -46,8 +46,9 @@ from meshfold_mesh.consumers.pipelines.state_sources import (
     source_digests,
     window_widths,
 )
-from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
-from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
+from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import SavedOperators
+from meshfold_mesh.consumers.pipelines.steps.step_attempts import DEFAULT_RETRY, StepAttempts
+from meshfold_mesh.consumers.pipelines.steps.step_planner import EVENTS_MAX, GROWTH, STEP_S
 from meshfold_mesh.consumers.pipelines.task import (
     Clearing,
     JoinedReports,
@@ -56,7 +57,6 @@ from meshfold_mesh.consumers.pipelines.task import (
     TaskContext,
     TaskSpec,
 )
-from meshfold_mesh.consumers.pipelines.task_actors import TaskActors
 from meshfold_mesh.durable import ProducerId
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_native import (

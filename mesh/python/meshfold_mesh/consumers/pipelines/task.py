@@ -15,9 +15,9 @@ from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.checkpoints.stored_parts import StoredParts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.partitions.keys import Partitioner
-from meshfold_mesh.consumers.pipelines.output_progress import OutputProgress
+from meshfold_mesh.consumers.pipelines.analysis.output_progress import OutputProgress
+from meshfold_mesh.consumers.pipelines.analysis.state_sources import RebuildNeeds
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
-from meshfold_mesh.consumers.pipelines.state_sources import RebuildNeeds
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold_mesh.durable.options import ReadOptions
 from meshfold_mesh.member.consumer_names import TaskName

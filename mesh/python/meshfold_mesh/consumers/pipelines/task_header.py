@@ -11,10 +11,10 @@ from meshfold_core.model.route import Route
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.partitions.assignment import has_run
-from meshfold_mesh.consumers.pipelines.missing_input import MissingInput
-from meshfold_mesh.consumers.pipelines.result_marks import ResultMarks
-from meshfold_mesh.consumers.pipelines.rewind import Rewind
-from meshfold_mesh.consumers.pipelines.step_planner import CrashProbe
+from meshfold_mesh.consumers.pipelines.rebuild.missing_input import MissingInput
+from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.steps.step_planner import CrashProbe
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.position import ProducerPosition

@@ -9,7 +9,7 @@ from msgspec import structs
 
 from meshfold_core.errors import GrantDenied, NotLeader, SchemaMismatch, WiringError
 from meshfold_core.model.registry import Action
-from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.consumers.queues.queue_task import QueueTask
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 from meshfold_mesh.protocol.call import NOTHING, Empty

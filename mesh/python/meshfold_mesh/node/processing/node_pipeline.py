@@ -2,7 +2,7 @@
 
 A node that is offline, disconnected or lagging must not mistake that for the silence of a producer. On
 durable inputs, each value therefore sets a timer for its key, measured from its arrival, and the timers
-follow a watermark: the read time (see `consumers/pipelines/read_time.py`).
+follow a watermark: the read time (see `consumers/pipelines/analysis/read_time.py`).
 """
 
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from meshfold_core.operators.key_state import KeyState, Process
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_core.operators.stage import Port, Stage, computed
 from meshfold_mesh.consumers.consumer import Consumer
-from meshfold_mesh.consumers.pipelines.read_time import read_time_route
+from meshfold_mesh.consumers.pipelines.analysis.read_time import read_time_route
 
 __all__ = ("NodePipeline",)
 

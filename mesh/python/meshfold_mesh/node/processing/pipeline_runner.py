@@ -117,7 +117,7 @@ class PipelineRunner:
 
     def start_consumer(self, options: ConsumerOptions, tasks: Sequence[GraphDefinition]) -> TaskConsumer:
         """Run the tasks of a pipeline or a queue. It raises the errors of `Node.pipeline`."""
-        from meshfold_mesh.consumers.pipelines.read_time import is_read_time
+        from meshfold_mesh.consumers.pipelines.analysis.read_time import is_read_time
 
         inputs = [route for route in tasks[0].live_inputs if not is_read_time(route)]
         outputs = tasks[0].outputs
@@ -216,7 +216,7 @@ class PipelineRunner:
 
         It raises the errors of `Pipeline.stream` of `Node.pipe`.
         """
-        from meshfold_mesh.consumers.pipelines.read_time import is_read_time
+        from meshfold_mesh.consumers.pipelines.analysis.read_time import is_read_time
 
         inputs = [route for route in dict.fromkeys(routes) if not is_read_time(route)]
         stored = [route for route in inputs if route.is_durable]
@@ -250,7 +250,7 @@ class PipelineRunner:
         stored: Sequence[Route[Any]],
         read_times: Sequence[Route[int]],
     ) -> None:
-        from meshfold_mesh.consumers.pipelines.read_time import publish_read_time
+        from meshfold_mesh.consumers.pipelines.analysis.read_time import publish_read_time
 
         def tell(read_ns: int) -> None:
             for route in read_times:

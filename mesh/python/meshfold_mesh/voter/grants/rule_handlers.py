@@ -43,7 +43,7 @@ from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.policy.shreddable_changes import check_shreddable
 from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.parsing import in_turns
-from meshfold_mesh.voter.store.stream_changes import StreamChanges
+from meshfold_mesh.voter.store.declarations.stream_changes import StreamChanges
 from meshfold_security import Identity
 from meshfold_security.epochs import DEPTH
 

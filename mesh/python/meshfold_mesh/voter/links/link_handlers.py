@@ -37,7 +37,7 @@ from meshfold_mesh.voter.policy.enrol_keys import FIRST_ID
 from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.state.authorship import CreationId
 from meshfold_mesh.voter.state.link_registry import IssuedToken, LinkRegistry
-from meshfold_mesh.voter.store.retirements import GRACE_MS
+from meshfold_mesh.voter.store.ledger.retirements import GRACE_MS
 from meshfold_security import Identity, Issuer
 from meshfold_security.endorsement import check_endorsement, endorse
 from meshfold_security.key_tree import path_of

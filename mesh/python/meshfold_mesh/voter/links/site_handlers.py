@@ -41,7 +41,7 @@ from meshfold_mesh.voter.policy.policy_rules import topmost
 from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
 from meshfold_mesh.voter.state.link_registry import LinkRegistry, RemoteVoters
-from meshfold_mesh.voter.store.schemas import description_of
+from meshfold_mesh.voter.store.declarations.schemas import description_of
 from meshfold_security import GrantStore, Identity, Trust
 from meshfold_security.capability import matches
 from meshfold_security.endorsement import check_endorsement, endorse

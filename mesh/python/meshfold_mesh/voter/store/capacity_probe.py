@@ -14,10 +14,10 @@ from meshfold_core.errors import MeshfoldError, NotLeader, StoreUnavailable
 from meshfold_core.model.problems import Problems
 from meshfold_mesh.durable.client.jetstream import NO_PLACEMENT
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
-from meshfold_mesh.voter.store.ledger import Ledger
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog
-from meshfold_mesh.voter.store.stream import StreamInfo
-from meshfold_mesh.voter.store.streams import StoreStreams
+from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog
+from meshfold_mesh.voter.store.jetstream.stream import StreamInfo
+from meshfold_mesh.voter.store.ledger.ledger import Ledger
+from meshfold_mesh.voter.store.monitor.streams import StoreStreams
 
 __all__ = ("CapacityProbe",)
 

@@ -12,9 +12,9 @@ from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.store_changes import CHANGES_MAX, DURABLE_CHANGES, ChangesQuery, StoreChanges
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.rpc.responder import Handlers
-from meshfold_mesh.voter.store.ledger import Ledger
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog
-from meshfold_mesh.voter.store.streams import StoreStreams
+from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog
+from meshfold_mesh.voter.store.ledger.ledger import Ledger
+from meshfold_mesh.voter.store.monitor.streams import StoreStreams
 from meshfold_security import Identity
 
 __all__ = ("ChangeHandlers",)

@@ -97,38 +97,38 @@ from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.protocol.writers import DURABLE_WRITER, WriterQuery, WriterResponse
 from meshfold_mesh.rpc.request_work import RequestWork, work_of
 from meshfold_mesh.rpc.responder import Handlers
-from meshfold_mesh.voter.store.backlog_times import BacklogTimes
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
-from meshfold_mesh.voter.store.change_handlers import ChangeHandlers
-from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
-from meshfold_mesh.voter.store.consumer_creator import ConsumerCreator
-from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
-from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
-from meshfold_mesh.voter.store.declaration_handlers import DeclarationHandlers
-from meshfold_mesh.voter.store.expired_writers import ExpiredWriters, record_offline_writers
-from meshfold_mesh.voter.store.group_members import GroupMembers
-from meshfold_mesh.voter.store.key_claims import KeyClaims
-from meshfold_mesh.voter.store.ledger import Ledger
-from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
-from meshfold_mesh.voter.store.listing import StoredRoutes
-from meshfold_mesh.voter.store.losses import StoreLosses
-from meshfold_mesh.voter.store.producer_numbers import ProducerNumbers
-from meshfold_mesh.voter.store.record_quotas import RecordQuotas
-from meshfold_mesh.voter.store.retention_check import check_retention
-from meshfold_mesh.voter.store.retirement_gaps import RetirementGapFinder
-from meshfold_mesh.voter.store.revocation_times import RevocationTimes
-from meshfold_mesh.voter.store.schemas import description_of, has_room_for
-from meshfold_mesh.voter.store.store_catalog import (
+from meshfold_mesh.voter.store.catalog.expired_writers import ExpiredWriters, record_offline_writers
+from meshfold_mesh.voter.store.catalog.listing import StoredRoutes
+from meshfold_mesh.voter.store.catalog.producer_numbers import ProducerNumbers
+from meshfold_mesh.voter.store.catalog.record_quotas import RecordQuotas
+from meshfold_mesh.voter.store.catalog.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.catalog.store_catalog import (
     ROUTE_RECORD,
     WRITER_RECORD,
     StoreCatalog,
     is_compacted,
 )
-from meshfold_mesh.voter.store.stream_changes import StreamChanges
-from meshfold_mesh.voter.store.stream_monitor import COUNT_S, StreamMonitor, rules_changed
-from meshfold_mesh.voter.store.streams import StoreStreams
-from meshfold_mesh.voter.store.supersession_records import SupersessionRecords
-from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_mesh.voter.store.catalog.usage import RouteUsage
+from meshfold_mesh.voter.store.change_handlers import ChangeHandlers
+from meshfold_mesh.voter.store.consumers.consumer_records import ConsumerRecords
+from meshfold_mesh.voter.store.consumers.supersession_records import SupersessionRecords
+from meshfold_mesh.voter.store.declarations.declaration_handlers import DeclarationHandlers
+from meshfold_mesh.voter.store.declarations.group_members import GroupMembers
+from meshfold_mesh.voter.store.declarations.key_claims import KeyClaims
+from meshfold_mesh.voter.store.declarations.schemas import description_of, has_room_for
+from meshfold_mesh.voter.store.declarations.stream_changes import StreamChanges
+from meshfold_mesh.voter.store.ledger.ledger import Ledger
+from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
+from meshfold_mesh.voter.store.monitor.losses import StoreLosses
+from meshfold_mesh.voter.store.monitor.stream_monitor import COUNT_S, StreamMonitor, rules_changed
+from meshfold_mesh.voter.store.monitor.streams import StoreStreams
+from meshfold_mesh.voter.store.readers.backlog_times import BacklogTimes
+from meshfold_mesh.voter.store.readers.consumer_check import ConsumerCheck
+from meshfold_mesh.voter.store.readers.consumer_creator import ConsumerCreator
+from meshfold_mesh.voter.store.readers.consumer_quotas import ConsumerQuotas
+from meshfold_mesh.voter.store.retention_check import check_retention
+from meshfold_mesh.voter.store.retirement_gaps import RetirementGapFinder
 from meshfold_security import Identity
 from meshfold_security.leadership import check_leadership
 from meshfold_security.stamps import Stamp

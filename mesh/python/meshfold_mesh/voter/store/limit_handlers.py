@@ -26,9 +26,9 @@ from meshfold_mesh.protocol.store import (
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
-from meshfold_mesh.voter.store.quotas import Quotas
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
-from meshfold_mesh.voter.store.streams import StoreStreams
+from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog, is_compacted
+from meshfold_mesh.voter.store.monitor.streams import StoreStreams
+from meshfold_mesh.voter.store.retention.quotas import Quotas
 from meshfold_security import Identity
 
 __all__ = ("LimitHandlers",)

@@ -10,9 +10,9 @@ from meshfold_core.model.problems import Problems
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.store import Retention
-from meshfold_mesh.voter.store.ledger import Ledger
-from meshfold_mesh.voter.store.store_catalog import is_compacted
-from meshfold_mesh.voter.store.streams import StoreStreams
+from meshfold_mesh.voter.store.catalog.store_catalog import is_compacted
+from meshfold_mesh.voter.store.ledger.ledger import Ledger
+from meshfold_mesh.voter.store.monitor.streams import StoreStreams
 
 __all__ = ("check_retention",)
 

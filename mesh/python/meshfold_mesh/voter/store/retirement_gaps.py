@@ -15,10 +15,10 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, is_stop, is_task_stop, stop_until_ns, unpack
 from meshfold_mesh.protocol.members import ROUTES_LISTED_MAX, RetirementGaps
-from meshfold_mesh.voter.store.ledger import AT_ONCE, Ledger
-from meshfold_mesh.voter.store.revocation_times import RevocationTimes
-from meshfold_mesh.voter.store.store_catalog import StoreCatalog, is_compacted
-from meshfold_mesh.voter.store.streams import StoreStreams
+from meshfold_mesh.voter.store.catalog.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog, is_compacted
+from meshfold_mesh.voter.store.ledger.ledger import AT_ONCE, Ledger
+from meshfold_mesh.voter.store.monitor.streams import StoreStreams
 from meshfold_security import Header, Identity
 
 __all__ = ("RetirementGapFinder",)

@@ -1,0 +1,1 @@
+"""Runs the actors in the graph of a pipeline."""

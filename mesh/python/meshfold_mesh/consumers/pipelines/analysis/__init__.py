@@ -1,0 +1,1 @@
+"""What follows from the operators of a graph: their dependencies, lookback, state and progress."""

@@ -1,0 +1,1 @@
+"""Records the gaps of a pipeline, and tells its stages what their state lacks."""

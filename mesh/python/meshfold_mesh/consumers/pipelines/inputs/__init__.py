@@ -1,0 +1,1 @@
+"""Reads the inputs of a pipeline, and turns them into work items."""

@@ -1,0 +1,699 @@
+"""Turns stored batches into work items for a task, and accounts for each event.
+
+Live and durable inputs take turns: the live work items that are waiting when a batch is read come before that
+batch, and later ones come after it.
+
+The small batches of an input that have already arrived form one work item, so that a fleet shares its steps.
+
+Invariant: the saved offset covers exactly the events that are done. A commit can therefore happen after any
+event, and a successor does not need to receive the same batches.
+"""
+
+import asyncio
+import contextlib
+import math
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import repeat
+from typing import Any, Final, NamedTuple
+
+from msgspec import structs
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import DecodeError, MeshfoldError
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.consumers.batch_decoder import DecodedBatch
+from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
+from meshfold_mesh.consumers.dead_letter_accounts import DeadLetterAccounts
+from meshfold_mesh.consumers.dead_letters import TOO_LATE, DeadLetterRecord
+from meshfold_mesh.consumers.fair_scheduler import STEP_S
+from meshfold_mesh.consumers.packed import converted_item
+from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
+from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
+from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
+from meshfold_mesh.consumers.pipelines.inputs.live_inputs import LiveInputs
+from meshfold_mesh.consumers.pipelines.inputs.stored_tables import StoredTables
+from meshfold_mesh.consumers.pipelines.inputs.superseded_inputs import SupersededInputs
+from meshfold_mesh.consumers.pipelines.inputs.unread_inputs import UnreadInputs
+from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.task import JoinedReports
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncovered
+from meshfold_mesh.consumers.work_item import WorkItem
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable import LogReader, ReaderOffset
+from meshfold_mesh.durable.offset import UnfinishedRange
+from meshfold_mesh.durable.reading.unread_events import (
+    RouteReport,
+)
+from meshfold_mesh.durable.subscriptions.accounts import Accounts
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_native import Gap, Report
+
+__all__ = ("CurrentBatch", "TaskInputs")
+
+#: Seconds between two checks of a full dead-letter store.
+FULL_S: Final = 0.2
+#: No further batch joins a work item with this many batches or events, or after this time of storage.
+BATCHES_MAX: Final = 256
+EVENTS_MAX: Final = 1024
+SPAN_NS: Final = 10**9
+
+
+class _Redriven(NamedTuple):
+    letter: DeadLetterRecord
+    event: Event[Any]
+    description: bytes
+    #: `Task.late_events` before it was taken
+    late_before: int
+
+
+@dataclass(slots=True, eq=False)
+class CurrentBatch:
+    """A batch that was read, and is not done."""
+
+    batch: Batch
+    #: The stream offset before the batch was read.
+    stream_offset: StreamOffset
+    #: None until it is decoded
+    items: deque[WorkItem] | None = None
+    #: the task's part of its bytes
+    size_bytes: int = 0
+
+    @property
+    def unfinished(self) -> UnfinishedRange:
+        """The events from the first to the last one that the task has yet to take."""
+        batch = self.batch
+        if not self.items or not self.items[0].events:
+            return UnfinishedRange(batch.source, batch.first_seq + batch.seen, batch.last_seq, batch.seq)
+        return UnfinishedRange(
+            batch.source, self.items[0].events[0].seq, self.items[-1].events[-1].seq, batch.seq
+        )
+
+    @property
+    def plain_events(self) -> list[Event[Any]]:
+        """The events that are left, if they are all valid. Otherwise nothing."""
+        items = self.items
+        return items[0].events if items and len(items) == 1 and not items[0].unusable else []
+
+    @property
+    def plain_report(self) -> Callable[[], None] | None:
+        """The action that delivers it, if it is only a progress report of its producer."""
+        batch = self.batch
+        return (
+            self.items[0].action
+            if self.items and batch.is_progress and not batch.findings.has_reports
+            else None
+        )
+
+
+class TaskInputs(ABC):
+    """The inputs of a task in one run. Close it with `aclose`."""
+
+    def __init__(self, context: RunContext, graph: TaskGraph, reader: LogReader | PartitionReader) -> None:
+        inputs = graph.spec.inputs
+        self.reader = reader
+        self.superseded = SupersededInputs(graph, context.log.supersessions)
+        self.live = LiveInputs(graph.graph)
+        #: Whether the last work item came from the live inputs.
+        self._is_live = False
+        #: The total size of the finished batches.
+        self.done_bytes = 0
+        self._graph = graph
+        self._clock = context.me.clock
+        self._routes = RouteFinder(inputs)
+        self._accounts = {route: Accounts(route, self._clock.mono_ns()) for route in inputs}
+        #: the batches that were read and are not done, in order
+        self._batches = deque[CurrentBatch]()
+        #: those of the last work item, if it has several
+        self._joined: list[CurrentBatch] = []
+        self._joined_reports: JoinedReports = ()
+        #: the dead letter that the last work item is from
+        self._redriven: _Redriven | None = None
+        #: events without a key that are counted already
+        self._unreadable = 0
+        self._log = context.log
+        self._refusals = context.diagnostics.refusals
+        #: Whether the offset at which a new task starts has yet to be recorded.
+        self._is_new = not graph.head.has_offset
+        self._tables = StoredTables(
+            context, graph, reads_outboxes=isinstance(reader, LogReader) and reader.reads_outboxes
+        )
+        self._unread = UnreadInputs(context, graph, reader, self.offset)
+        #: Whether the last work item has the reports of that.
+        self._is_unread_item = False
+        #: Whether it has the gaps of a rebuilt state.
+        self._is_gap_item = False
+        self._is_first = context.totals(graph.spec.name.task).is_first
+        DeadLetterAccounts(graph.dead, self._accounts, counts_shared=self._is_first).start()
+
+    def _is_shared(self, route: Route[Any]) -> bool:
+        """Return whether all partitions read the entries of a route."""
+        partitioner = self._graph.spec.partitioner
+        return partitioner is not None and partitioner.is_shared(route)
+
+    def _counts_unusable(self, route: Route[Any]) -> bool:
+        """Return whether this task counts the events of a route that no partition can use."""
+        return self._is_first or not self._is_shared(route)
+
+    @property
+    @abstractmethod
+    def caught_up(self) -> bool:
+        """Whether all is done that the broker is known to have."""
+
+    @property
+    def has_read_own_rows(self) -> bool:
+        """Whether it reads the outboxes of its node, and all their events are done."""
+        reader = self.reader
+        if not (isinstance(reader, LogReader) and reader.reads_outboxes):
+            return False
+        return not (self._batches or reader.has_own_rows)
+
+    def has_read(self, stored_ns: int, now_s: float) -> bool:
+        """Return whether all is done that was stored before a moment.
+
+        :param stored_ns, now_s: that moment by the clocks of the broker and of the event loop
+        """
+        is_drained = self.caught_up and self._item_between_batches() is None
+        read_until_s = self.reader.read_until_s if is_drained else None
+        return self.offset().stream_offset.time_ns >= stored_ns or (read_until_s or -math.inf) >= now_s
+
+    @property
+    @abstractmethod
+    def is_seeking(self) -> bool:
+        """Whether it looks for the event that `since` names."""
+
+    @abstractmethod
+    async def _poll(self) -> None:
+        """Continue reading, and possibly add a batch. It is safe to cancel."""
+
+    @property
+    @abstractmethod
+    def _has_arrived(self) -> bool:
+        """Whether `_poll` probably has a batch without waiting."""
+
+    def _take_arrived(self) -> bool:
+        """Add the batches that need no waiting, while `_may_read_ahead`. Return whether there were any."""
+        return False
+
+    async def _decode(self, current: CurrentBatch) -> None:
+        """Call `_begin`, if `_poll` has not."""
+        return
+
+    @abstractmethod
+    async def drain(self) -> None:
+        """Wait until the task has done what it should before it closes."""
+
+    def offset(self) -> ReaderOffset:
+        """Return the offset from which a successor must continue."""
+        offset = self.reader.offset
+        if offset.missed:
+            self._graph.counters["missed"] = offset.missed
+        if not self._batches:
+            return offset
+        unfinished = [current.unfinished for current in self._batches if current.batch.count]
+        offset = offset.without(self._batches[0].stream_offset, unfinished)
+        offset.restore_producers([current.batch for current in self._batches])
+        return offset
+
+    @property
+    def stored_ns(self) -> int | None:
+        """When the last work item was stored, as for `TaskGraph.set_input_time`."""
+        if self._is_live:
+            return None
+        if not self._batches or self._redriven is not None:
+            return 0
+        return self._graph.input_time(self._batches[0].batch)
+
+    def stored_times(self) -> list[int]:
+        """Return when each event of the last work item was stored, if it has several batches."""
+        input_time = self._graph.input_time
+        return [input_time(current.batch) for current in self._joined for _ in current.plain_events]
+
+    def joined_reports(self) -> JoinedReports:
+        """Return the progress reports between the events of the last work item."""
+        return self._joined_reports if self._joined else ()
+
+    def stored_batches(self) -> Iterable[Batch]:
+        """Return the batch of each event of the last work item. Live and redriven events have none."""
+        if self._joined:
+            return [current.batch for current in self._joined for _ in current.plain_events]
+        return repeat(self._batches[0].batch) if self.stored_ns else ()
+
+    def _add(self, batch: Batch, stream_offset: StreamOffset) -> None:
+        """Queue a fetched batch, after the progress reports that precede it."""
+        current = CurrentBatch(batch, stream_offset)
+        if batch.findings.has_reports and batch.count and self._graph.spec.reads_progress:
+            rewind = self._graph.rewind
+            if rewind is None or covered(rewind.passed, batch):
+                item = WorkItem([], action=partial(self._push_report, batch, b""))
+                self._batches.append(
+                    CurrentBatch(structs.replace(batch, count=0), stream_offset, deque([item]))
+                )
+            current.batch = batch.without_reader_reports()
+        self._batches.append(current)
+
+    def _skipped_item(self, batch: Batch, times_ns: list[int]) -> WorkItem:
+        """Return the work item with the gap of the events that a seek to an event time leaves out."""
+        is_start = all(rule.is_start for rule in self._graph.commands.skip_rules)
+        gap = Gap("before_start" if is_start else "lost", min(times_ns), max(times_ns))
+        return WorkItem([], action=partial(self._push_report, batch.with_findings(gaps=(gap,)), b""))
+
+    def _push_report(self, batch: Batch, content: bytes) -> None:
+        """Deliver what the reader reports about a batch, and then any progress of its producer."""
+        self._graph.set_input_time(self._graph.input_time(batch))
+        if batch.is_progress and batch.findings.missed:
+            self._accounts[self._routes.given(batch.route)].of(batch).drop(
+                batch.findings.loss_reason, batch.findings.missed
+            )
+        if batch.findings.has_reports:
+            self._graph.rebuild.check_batch(batch)
+            rewind = self._graph.rewind
+            if rewind is not None:
+                # The next run continues from another offset, whose reader would never end the wait.
+                batch = batch.with_findings(is_missing=None)
+            if rewind is not None and batch.findings.gaps:
+                batch = batch.with_findings(gaps=tuple(self._graph.without_kept_results(batch.findings.gaps)))
+            self._push_all(RouteReport(batch.route, *report) for report in batch.reader_reports())
+        try:
+            if content:
+                content = self.superseded.report(batch, self._routes.given(batch.route), content)
+                self._push_all([RouteReport(batch.route, batch.producer, content)])
+        except DecodeError:
+            self._refusals.reject("batch", batch.route.text)
+
+    def _push_all(self, reports: Iterable[RouteReport], stored_ns: int = 0) -> None:
+        if stored_ns:
+            self._graph.set_input_time(stored_ns)
+        for report in reports:
+            report.push(self._graph.graph, self._routes.given(report.route))
+
+    def push_gaps(self) -> bool:
+        """Deliver the gaps of a rebuilt state, between steps. Return False if that has to be retried."""
+        rebuild = self._graph.rebuild
+        if rebuild.missing.pending and self._graph.task.act(rebuild.push):
+            rebuild.pushed()
+        return not rebuild.missing.pending
+
+    def keeps_windows(self) -> bool:
+        """See `UnreadInputs.keeps_windows`."""
+        return self._unread.keeps_windows()
+
+    def release_results(self) -> bool:
+        """Stop waiting for unread input, at the end of a rewind. Return False if that has to be retried."""
+        unread = self._unread
+        unread.release()
+        if unread.reports and self._graph.task.act(partial(self._push_all, unread.reports)):
+            unread.pushed()
+        return not unread.reports
+
+    @property
+    def _upcoming(self) -> CurrentBatch | SplitBatch | None:
+        """The first batch that was read, and is not done."""
+        return self._batches[0] if self._batches else None
+
+    def _is_replayed_report(self, batch: Batch) -> bool:
+        """Return whether a progress report applies: in a rewind, only those do that the task had passed."""
+        rewind = self._graph.rewind
+        return rewind is None or rewind.passed.has_passed(batch)
+
+    def found_offset(self) -> ReaderOffset | None:
+        """Return the offset for a checkpoint, or None until the first event is found."""
+        return None if self.is_seeking else self.offset()
+
+    async def next(self) -> WorkItem | None:
+        """Return the next work item, or None if there is none yet.
+
+        The same item is returned until `done` reports it as finished. It raises the errors of
+        `LogReader.poll` and `BatchDecoder.decode`.
+        """
+        graph = self._graph
+        rebuild = graph.rebuild
+        self._is_gap_item = False
+        is_replay = bool(graph.rewind or graph.backfill)
+        if is_replay or not rebuild.missing.pending:
+            item = await self._next_input()
+            upcoming = self._upcoming
+            rebuild.check_store(
+                lambda: self.reader.route_states, None if upcoming is None else upcoming.batch
+            )
+            # The stages of a replay must not see a later time of storage than that of its next batch.
+            if not rebuild.missing.pending or (is_replay and upcoming is None):
+                return item
+        self._is_gap_item = True
+        self._is_unread_item = self._is_live = False
+        self._redriven = None
+        self._joined = []
+        return WorkItem([], action=self._push_rebuild_gaps)
+
+    def _push_rebuild_gaps(self) -> None:
+        if (upcoming := self._upcoming) is not None:
+            self._graph.set_input_time(self._graph.input_time(upcoming.batch))
+        self._graph.rebuild.push()
+
+    async def _next_input(self) -> WorkItem | None:
+        self._is_unread_item = self._is_live = False
+        self._redriven = None
+        if self._tables.is_loading:
+            await self._tables.load_next()
+            return None
+        is_released = self._unread.is_holding and self._upcoming is None and self.caught_up
+        item = None if is_released else await self._next_item()
+        if self._is_live or self._redriven is not None or not self._graph.spec.reads_progress:
+            return item
+        unread = self._unread
+        if (upcoming := self._upcoming) is not None:
+            if unread.needs_times(upcoming.batch) and not await unread.read_times(upcoming.batch):
+                self.live.begin_turn()
+                return None
+            unread.advance(upcoming.stream_offset, upcoming.batch)
+        elif self.caught_up:
+            unread.release()
+        if not unread.reports:
+            return item
+        self._is_unread_item = True
+        self._joined = []
+        push = partial(
+            self._push_all, unread.reports, self._graph.input_time(upcoming.batch) if upcoming else 0
+        )
+        return WorkItem([], action=push, needs_checkpoint=False)
+
+    async def _next_item(self) -> WorkItem | None:
+        self._joined = []
+        dead = self._graph.dead
+        self._record_start()
+        if (letter := next(dead.redriven(), None)) is not None and (
+            event := dead.event_of(letter)
+        ) is not None:
+            description = dead.description_of(letter)
+            self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
+            return self._redriven_item(letter, converted_item(event, description))
+        if dead.is_full:
+            await asyncio.sleep(FULL_S)
+            return None
+        is_new = not self._batches
+        if is_new and not self.live.turn:
+            if (item := self._item_between_batches()) is not None:
+                return item
+            await (self._poll_until_live() if self._graph.spec.live_inputs else self._poll())
+        if self.live.turn:
+            self._is_live = True
+            return self.live.items[0]
+        if self._batches and self._batches[0].items is None:
+            await self._decode(self._batches[0])
+        self._record_start()
+        if is_new and self._may_read_ahead():
+            await self._read_ahead()
+        if self._batches and (items := self._batches[0].items):
+            return self._joined_item() or items[0]
+        if (
+            self._graph.commands.skip_rules
+            and self._graph.rewind is None
+            and self._log.reachable
+            and self.caught_up
+        ):
+            self._graph.commands.expire_skip_rules(self._clock.physical.now()[0])
+        return None
+
+    def _may_read_ahead(self) -> bool:
+        """Return whether the next batch has arrived, and may join the others."""
+        batches = self._batches
+        if not (batches and self._has_arrived) or len(batches) == BATCHES_MAX:
+            return False
+        if not (batches[-1].plain_events or batches[-1].plain_report):
+            return False
+        graph = self._graph
+        first = batches[0].batch
+        last = batches[-1].batch
+        span_ns = graph.input_time(last) - graph.input_time(first)
+        is_small = last.count * len(batches) < EVENTS_MAX and span_ns < SPAN_NS
+        return is_small and graph.spec.is_replayable and not (graph.rewind or graph.backfill)
+
+    async def _read_ahead(self) -> None:
+        """A batch that has to wait or fails must not delay those before it, so it is tried again later."""
+        batches = self._batches
+        with contextlib.suppress(TimeoutError, MeshfoldError):
+            async with asyncio.timeout(STEP_S):
+                while self._may_read_ahead():
+                    if not self._take_arrived():
+                        await self._poll()
+                    if batches[-1].items is None:
+                        await self._decode(batches[-1])
+
+    def _joined_item(self) -> WorkItem | None:
+        """Return the events of the first batches, if several have only valid events of the same input.
+
+        Progress reports may lie between them.
+        """
+        if len(self._batches) == 1 or not self._batches[0].plain_events:
+            return None
+        given = self._routes.given
+        route = given(self._batches[0].batch.route)
+        events: list[Event[Any]] = []
+        reports: list[tuple[int, Callable[[], None]]] = []
+        for current in self._batches:
+            if (own := current.plain_events) and given(current.batch.route) is route:
+                self._joined.append(current)
+                events += own
+            elif push := current.plain_report:
+                reports.append((len(events), push))
+            else:
+                break
+        self._joined_reports = reports
+        return WorkItem(events)
+
+    def _record_start(self) -> None:
+        if self._is_new and not self.is_seeking:
+            self._is_new = False
+            start = self._graph.spec.start
+            if start is not None and start.position.kind in ("last", "seq"):
+                self._graph.head.start = self.offset().encode()
+
+    def is_replayed(self, rewind: Rewind) -> bool:
+        """Return whether no stored event is left for a rewind."""
+        if any(self._graph.dead.redriven()) or self._tables.is_loading:
+            return False
+        if self._batches or self.is_seeking:
+            return False
+        read = self.reader.offset
+        # Entries can have the same time.
+        end = max(rewind.passed.furthest, ((rewind.passed.since_ns or 0) - 1, 0))
+        return self.caught_up or (
+            read.furthest >= end
+            and not rewind.has_unread_reports(read)
+            and not rewind.unread(read, self._graph.rebuild.replayed_inputs)
+        )
+
+    def _selected(self, current: CurrentBatch, decoded: DecodedBatch) -> DecodedBatch:
+        """Return a batch without the events that a rewind or a seek leaves out, and queue a seek's gap."""
+        batch = current.batch
+        graph = self._graph
+        rewind = graph.rewind
+        if not (rewind or graph.backfill or graph.commands.skip_rules or graph.head.marks.recomputed):
+            return decoded
+        events = [event for item in decoded.items for event in item.events]
+        if rewind is None:
+            omitted, count = skipped_numbers(graph.commands.skip_rules, batch, events)
+            graph.counters[SKIPPED_BY_TIME] += count
+            if count and graph.spec.reads_progress:
+                times_ns = [event.time for event in events if event.seq in omitted]
+                current.items = deque([self._skipped_item(batch, times_ns)])
+            graph.head.marks.add_inputs(events)
+        else:
+            omitted = self._not_passed(rewind, batch)
+            if rewind.since_ns is not None and len(graph.dead):
+                # Their results would not be published, so they stay dead letters.
+                early = {event.id: event.seq for event in events if event.time < rewind.since_ns}
+                omitted.update(early[letter.id] for letter in graph.dead.find(list(early)))
+        return decoded._replace(items=without_events(decoded.items, omitted)) if omitted else decoded
+
+    def _not_passed(self, rewind: Rewind, batch: Batch) -> set[int]:
+        return uncovered(rewind.passed, batch)
+
+    def _redriven_item(self, letter: DeadLetterRecord, item: WorkItem) -> WorkItem:
+        return item
+
+    def _item_between_batches(self) -> WorkItem | None:
+        return None
+
+    def start(self, scope: Scope) -> None:
+        """Start the background work, which ends with the scope."""
+        return
+
+    async def _poll_until_live(self) -> None:
+        """Poll until there is a live work item, and begin their turn.
+
+        A poll that need not wait is not interrupted.
+        """
+        loop = asyncio.get_running_loop()
+
+        def interrupt() -> None:
+            self.live.on_arrival = int
+            if not timeout.expired():
+                timeout.reschedule(loop.time())
+
+        try:
+            async with asyncio.timeout(0 if self.live.items else None) as timeout:
+                self.live.on_arrival = interrupt
+                await self._poll()
+        except TimeoutError:
+            return
+        finally:
+            self.live.on_arrival = int
+            self.live.begin_turn()
+
+    def _begin(self, current: CurrentBatch, decoded: DecodedBatch) -> None:
+        """Account for a batch, and queue its work items."""
+        batch = current.batch
+        graph = self._graph
+        route = self._routes.given(batch.route)
+        items = self.superseded.events(batch, route, self._selected(current, decoded).items)
+        events = 0
+        usable = 0
+        for item in items:
+            events += len(item.events)
+            usable += 0 if item.unusable else len(item.events)
+        if not decoded.is_refused:
+            unusable = events - usable if events > usable and self._counts_unusable(route) else 0
+            self._account(self._accounts[route], batch, usable, unusable)
+        elif self._counts_unusable(route):
+            graph.counters["refused"] += batch.count
+        if decoded.error:
+            events = batch.count - batch.seen
+            if not graph.dead.add_undecodable(batch, decoded.error, is_shared=self._is_shared(route)):
+                self._count_invalid(batch, events, was_delivered=False)
+        for item in items:
+            graph.dead.remove_those_of(item.events)
+        size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
+        current.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
+        if decoded.error and graph.spec.reads_progress:
+            report = Report().gap(Gap("dead_letter", None, graph.input_time(batch))).encode()
+            self._push_all([RouteReport(batch.route, batch.producer, report)])
+        current.items = deque([*(current.items or ()), *items])
+        if not current.items:
+            self._finish(current)
+
+    def count_skipped(self, count: int) -> None:
+        """Count invalid events of the last work item that get no dead letter."""
+        self._count_invalid(self._batches[0].batch if self._batches else None, count, was_delivered=True)
+
+    def _count_invalid(self, batch: Batch | None, count: int, *, was_delivered: bool) -> None:
+        self._graph.counters["invalid"] += count
+        if batch is not None and self._counts_unusable(batch.route):
+            account = self._accounts[self._routes.given(batch.route)].of(batch)
+            if was_delivered:
+                account.withdraw_delivered(count)
+            account.drop("schema", count)
+
+    def done(self, count: int) -> None:
+        """Record that `count` units of the last work item are done."""
+        if (redriven := self._redriven) is not None:
+            if self._graph.task.late_events() > redriven.late_before:
+                self._graph.task.add_dead_letter(redriven.event, redriven.description, TOO_LATE)
+            self._graph.dead.remove([redriven.letter])
+            if not self._graph.dead.find([redriven.event.id]):
+                self._graph.push_gap(redriven.event, is_filled=True)
+        elif self._is_gap_item:
+            self._graph.rebuild.pushed()
+        elif self._is_unread_item:
+            self._unread.pushed()
+        elif self._is_live:
+            self.live.done(count)
+        elif self._batches:
+            if (backlog := self._graph.backlog) is not None and self._graph.rewind is None:
+                backlog.record(self._graph.task, self._batches[0].batch.stored_ns)
+            self._advance(count)
+        else:
+            self._done_between_batches()
+            self.live.begin_turn()
+
+    def _done_between_batches(self) -> None:
+        return
+
+    def _advance(self, count: int) -> None:
+        while count:
+            current = self._batches[0]
+            items = current.items
+            assert items
+            if self._joined and items[0].action is not None:
+                # The step has delivered this report before its next event.
+                self._finish(current)
+                continue
+            if count < items[0].size:
+                items[0] = replace(items[0], events=items[0].events[count:])
+                return
+            count -= items.popleft().size
+            if not items:
+                self._finish(current)
+
+    def _finish(self, current: CurrentBatch) -> None:
+        self._batches.remove(current)
+        self._unread.record(current.batch)
+        self.done_bytes += current.size_bytes
+
+    def _account(self, accounts: Accounts, batch: Batch, usable: int, unusable: int) -> None:
+        """Count the events of a batch, and what is missing before it."""
+        account = accounts.of(batch)
+        if batch.findings.missed:
+            account.drop(batch.findings.loss_reason, batch.findings.missed)
+        if unreadable := self.reader.unreadable - self._unreadable:
+            account.drop("epoch_unknown", unreadable)
+            self._unreadable += unreadable
+        if usable and (
+            batch.findings.is_out_of_order or (batch.is_refilled and self._graph.spec.ordered_inputs)
+        ):
+            self._graph.counters["reordered"] += usable
+        if batch.findings.recovered or batch.findings.resent:
+            self._graph.counters["recovered"] += batch.findings.recovered + batch.findings.resent
+            accounts.recover(batch)
+        # An unusable event leaves `delivered` when it gets its dead letter, or is skipped.
+        account.offered += usable + unusable
+        account.delivered += usable + unusable
+        accounts.rate.record(self._clock.mono_ns(), usable, None)
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """See `Accounts.ended`."""
+        for accounts in self._accounts.values():
+            accounts.ended(tag, incarnation, clean=clean)
+
+    def flow(self, reader: str) -> list[FlowRow]:
+        """The accounting of each input."""
+        now_ns = self._clock.mono_ns()
+        lag = self.reader.lag()
+        name = self._graph.spec.name.text
+        return [
+            row
+            for route, accounts in self._accounts.items()
+            for row in accounts.rows(reader, now_ns, lag, name, self.reader.unseen(route))
+        ]
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether its offset has changed without a work item."""
+        return False
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether such a change should be saved now."""
+        return False
+
+    def parts(self, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return its parts of the checkpoint that follows one with these parts."""
+        return {}
+
+    def committed(self, offset: ReaderOffset | None) -> None:
+        """Record that a checkpoint with a `found_offset` is stored."""
+        return
+
+    async def aclose(self) -> None:
+        """Stop reading. Idempotent."""
+        self._unread.close()
+        await self._tables.aclose()
+        await self.reader.close()

@@ -1,0 +1,164 @@
+"""The inputs of a task that receives all of their events, from a dedicated log reader."""
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError, SchemaMismatch
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.consumers.batch_decoder import BatchDecoder
+from meshfold_mesh.consumers.pipelines.inputs.task_inputs import CurrentBatch, TaskInputs
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.work_item import WorkItem
+from meshfold_mesh.durable import LogReader
+from meshfold_mesh.durable.reading.seeker import Seeker
+
+__all__ = ("UnpartitionedInputs",)
+
+#: Seconds between two checks for redrives in a task whose only sources are actors.
+NO_INPUTS_S: Final = 1.0
+
+
+class UnpartitionedInputs(TaskInputs):
+    """The inputs of an unpartitioned pipeline or of a queue.
+
+    :param seeker: the search for the first event, if the task has not started yet
+    """
+
+    def __init__(
+        self, context: RunContext, graph: TaskGraph, log_reader: LogReader, seeker: Seeker | None
+    ) -> None:
+        super().__init__(context, graph, log_reader)
+        self._log_reader = log_reader
+        self._seeker = seeker
+        # A graph reads payloads, so cached values would only add work for the garbage collector.
+        self._decoder = BatchDecoder(
+            context.log,
+            graph.spec.inputs,
+            context.diagnostics.refusals,
+            cache_values=False,
+            needs_order=bool(graph.spec.ordered_inputs),
+        )
+        self._saved_mark = self._mark()
+        #: with live inputs: set while the background task is to poll,
+        #: and when it has or a live work item has come
+        self._wants_poll = asyncio.Event()
+        self._has_news = asyncio.Event()
+        self._error: MeshfoldError | None = None
+
+    @property
+    def caught_up(self) -> bool:
+        """See `TaskInputs.caught_up`."""
+        return not self._graph.spec.inputs or (not self._batches and self._log_reader.is_drained)
+
+    @property
+    def is_seeking(self) -> bool:
+        """See `TaskInputs.is_seeking`."""
+        return self._seeker is not None
+
+    def _mark(self) -> tuple[bool, int]:
+        """What can change in the offset without an event, and would not be the same after a restart."""
+        return self.is_seeking, self._log_reader.offset.missed
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """See `TaskInputs.needs_checkpoint`."""
+        return self._mark() != self._saved_mark
+
+    def parts(self, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+        """See `TaskInputs.parts`."""
+        self._saved_mark = self._mark()
+        return {}
+
+    async def drain(self) -> None:
+        """Wait for the events that its own node has just published."""
+        if self._log_reader.reads_outboxes:
+            await poll_until(lambda: self.has_read_own_rows)
+
+    @property
+    def _has_arrived(self) -> bool:
+        return self._log_reader.is_ready
+
+    def start(self, scope: Scope) -> None:
+        """With live inputs, poll in the background.
+
+        A poll may need the broker or a voter, so frequent interruptions would starve it.
+        """
+        if self._graph.spec.live_inputs:
+            self.live.on_arrival = self._has_news.set
+            scope.spawn("reading the durable inputs", self._poll_on_request())
+
+    async def _poll_on_request(self) -> None:
+        while True:
+            await self._wants_poll.wait()
+            try:
+                await self._poll()
+            except MeshfoldError as error:
+                self._error = error
+            if self._batches:
+                self.live.begin_turn()
+            self._wants_poll.clear()
+            self._has_news.set()
+
+    async def _poll_until_live(self) -> None:
+        if self._error is None:
+            self._has_news.clear()
+            self._wants_poll.set()
+            await (asyncio.sleep(0) if self.live.items else self._has_news.wait())
+        if self._error is not None:
+            raise self._error
+        if not self._batches:
+            self.live.begin_turn()
+
+    @property
+    def _may_join(self) -> bool:
+        """Whether frames may be joined. They then lose their own times of storage."""
+        rewind = self._graph.rewind or self._graph.backfill
+        needs_times = rewind is not None and (
+            self._graph.rebuild.missing.estimated != [] or rewind.passed.since_ns
+        )
+        return not (needs_times or self._graph.commands.skip_rules or self._log.jetstream.uplink.is_slow)
+
+    async def _poll(self) -> None:
+        log_reader = self._log_reader
+        stream_offset = log_reader.offset.stream_offset
+        if not self._graph.spec.inputs:
+            await asyncio.sleep(NO_INPUTS_S)
+        elif (seeker := self._seeker) is not None:
+            if await seeker.poll(log_reader):
+                self._seeker = None
+                if seeker.start is not None:
+                    self._add(*seeker.start)
+        elif (batch := await log_reader.poll(join=self._may_join)) is not None:
+            self._add(batch, stream_offset)
+
+    def _take_arrived(self) -> bool:
+        reader = self._log_reader
+        batches = self._batches
+        count = len(batches)
+        join = self._may_join
+        while not self._seeker:
+            stream_offset = reader.offset.stream_offset
+            if (batch := reader.take(join=join)) is None:
+                break
+            self._add(batch, stream_offset)
+            with contextlib.suppress(SchemaMismatch):
+                self._begin(batches[-1], self._decoder.decode_events(batch))
+            if not self._may_read_ahead():
+                break
+        return len(batches) > count
+
+    async def _decode(self, current: CurrentBatch) -> None:
+        batch = current.batch
+        if not batch.is_progress:
+            self._begin(current, await self._decoder.decode(batch))
+        elif self._is_replayed_report(batch):
+            push = partial(self._push_report, batch, batch.meta)
+            current.items = deque([WorkItem([], action=push, needs_checkpoint=False)])
+        else:
+            self._finish(current)

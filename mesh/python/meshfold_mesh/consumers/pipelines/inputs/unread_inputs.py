@@ -1,0 +1,217 @@
+"""`UnreadInputs`: decides when a task reads the times of its stored input first. See `UnreadEvents`.
+
+That happens for a new task or input, in a rewind, at refilled events, and at a gap that may be filled later.
+The graph saves what it holds back, so a run that ends in between is continued by the next one.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Container, Mapping
+from typing import Any, Final
+
+from meshfold_core.errors import DecodeError
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
+from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.analysis.lookback import assigns_times
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable import LogReader, ReaderOffset
+from meshfold_mesh.durable.reading.unread_events import (
+    RouteReport,
+    StoredTimes,
+    UnreadEvents,
+    has_one_writer,
+    release_report,
+)
+from meshfold_mesh.protocol.gaps import time_text
+from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_native import Report, report_gaps
+
+__all__ = ("UnreadInputs",)
+
+#: Seconds after which the live inputs and the commands get a turn while the times are read.
+TURN_S: Final = 0.05
+#: The stored times say nothing about those that a pipeline assigns. Its windows wait for an input of up to so
+#: many events as a whole, and for a larger one only if it has had late events.
+UNTIMED_EVENTS_MAX: Final = 10_000
+
+
+class UnreadInputs:
+    """The unread input of one run.
+
+    :param offset: returns the offset of the task
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        graph: TaskGraph,
+        reader: LogReader | PartitionReader,
+        offset: Callable[[], ReaderOffset],
+    ) -> None:
+        self._context = context
+        self._graph = graph
+        self._reader = reader
+        self._offset = offset
+        self._is_due = graph.head.is_replaying or graph.rewind is not None
+        self._reading: asyncio.Task[StoredTimes] | None = None
+        self._events: UnreadEvents | None = None
+        #: when the batch was stored at which the times were last read
+        self._read_at_ns = -1
+        self._has_stopped = False
+        #: what the graph has to get before anything else. Call `pushed` afterwards
+        self.reports: list[RouteReport] = []
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether results wait for unread input."""
+        return self._events is not None
+
+    def needs_times(self, batch: Batch) -> bool:
+        """Return whether `read_times` has to succeed before the next batch."""
+        if (batch.is_refilled or batch.findings.is_missing) and self._events is None:
+            self._is_due |= batch.stored_ns != self._read_at_ns
+        return self._is_due or self._has_stopped
+
+    def keeps_windows(self) -> bool:
+        """Return whether the windows stay open at the limit of the state. If so, no further input is read.
+
+        A rewind would otherwise replace right results with tainted ones.
+        """
+        graph = self._graph
+        if (rewind := graph.rewind) is None or rewind.is_silent:
+            return False
+        if self._events is None:
+            # The times are yet to be read, or the windows are about to be released.
+            return bool(graph.head.held)
+        fix = "raise state_bytes, and it continues"
+        if assigns_times(graph.graph):
+            cause = "the end of its input, because it assigns its own event times"
+        elif (event := self._events.awaited) is not None:
+            device = self._context.log.name_of(event.sender)
+            cause = f"an event of {time_text(event.time_ns)} that {device} has published on {event.route}"
+            if (after_ns := event.time_ns + self._lookback_ns + 10**9) < rewind.began_ns:
+                command = f"meshfold consumer seek {graph.spec.name.consumer} --to {time_text(after_ns)}"
+                fix += f". If that date is wrong, `{command}` continues without the results before that time"
+        else:
+            return False
+        text = f"its rewind has stopped at the limit of its state, where the windows wait for {cause}"
+        graph.graph.problems.report("replay", text, fix=fix)
+        self._has_stopped = True
+        return True
+
+    @property
+    def _lookback_ns(self) -> int:
+        return max(self._graph.rebuild.lookbacks().values(), default=0)
+
+    @property
+    def _since_ns(self) -> int:
+        """The time of the earliest event on which a result that is published can depend."""
+        graph = self._graph
+        replay = graph.rewind or graph.backfill
+        if replay is None or assigns_times(graph.graph) or not self._lookback_ns or replay.is_silent:
+            return 0
+        backfills_ns = (graph.kept.since_ns(route.address) for route in graph.spec.outputs)
+        return max(0, min([replay.since_ns or 0, *backfills_ns]) - self._lookback_ns)
+
+    async def read_times(self, batch: Batch) -> bool:
+        """Continue to read them. Return whether that is done. It is safe to cancel."""
+        if self._has_stopped:
+            await asyncio.sleep(10 * TURN_S)
+            return False
+        graph = self._graph
+        reader = self._reader
+        inputs = graph.spec.inputs
+        if self._reading is None:
+            is_in_order = has_one_writer(inputs, reader.route_states) and not (
+                batch.findings.is_missing or graph.head.held or graph.task.has_windows
+            )
+            if is_in_order and graph.rewind is None:
+                self._is_due = graph.head.is_replaying = False
+                return True
+            offset = self._offset().copy()
+            if isinstance(reader, PartitionReader):
+                self._reading = reader.stored_times(offset, self._since_ns)
+            else:
+                reading = self._context.log.stored_times(
+                    inputs, offset, graph.input_time, own=reader.reads_outboxes, since_ns=self._since_ns
+                )
+                self._reading = self._context.scope.spawn("reading the times of the input", reading)
+        await asyncio.wait([self._reading], timeout=TURN_S)
+        if not self._reading.done():
+            return False
+        times = self._reading.result()
+        holds_all = graph.rewind is not None and graph.counters["late"] > 0
+        holds_all |= times.events <= UNTIMED_EVENTS_MAX and assigns_times(graph.graph)
+        merged = Dependencies(graph.graph).merged_routes()
+        self._events = UnreadEvents(inputs, times, merged, holds_all=holds_all)
+        self._reading = None
+        self._is_due = False
+        self._read_at_ns = batch.stored_ns
+        held = set(self._events.routes)
+        self.reports = self._events.first_reports + [old for old in self._releases() if old.route not in held]
+        self.reports += self._awaited(times.producers)
+        return True
+
+    def _awaited(self, stored: Mapping[Route[Any], Container[bytes]]) -> list[RouteReport]:
+        """Return the reports that let a rewind wait for the offline producers without stored events."""
+        rewind = self._graph.rewind
+        finder = RouteFinder(self._graph.spec.inputs)
+        return [
+            RouteReport(route, producer, Report().backlog(0).encode())
+            for address, producer in (rewind.awaited if rewind else ())
+            if (route := finder.get(address)) is not None and producer not in stored.get(route, ())
+        ]
+
+    def _releases(self) -> list[RouteReport]:
+        finder = RouteFinder(self._graph.spec.inputs)
+        return [
+            release_report(route) for route in map(finder.get, self._graph.head.held) if route is not None
+        ]
+
+    def record(self, batch: Batch) -> None:
+        """Record that a batch is done."""
+        if self._events is not None:
+            self._events.record(batch)
+
+    def advance(self, done: StreamOffset, upcoming: Batch) -> None:
+        """Record that the entries up to one are done."""
+        # The report that a gap is filled follows its events, whose results would be tainted without it.
+        if self._events is not None and not self.reports and not _fills_gap(upcoming):
+            self.reports = self._events.advance(done)
+            if self._events.is_over:
+                self.release()
+
+    def release(self) -> None:
+        """Record that nothing is left to read."""
+        if self._events is not None or self._is_due:
+            self.reports = (self._awaited({}) if self._is_due else []) + self._releases()
+            self._events = None
+            self._is_due = self._has_stopped = False
+            if not self.reports:
+                self.pushed()
+
+    def pushed(self) -> None:
+        """Record that the graph has got `reports`."""
+        head = self._graph.head
+        self.reports = []
+        if self._graph.rewind is not None:
+            self._graph.rewind.awaited = []
+        head.is_replaying = self._events is not None
+        head.held = [] if self._events is None else [route.address for route in self._events.routes]
+
+    def close(self) -> None:
+        """Stop reading, unless other partitions share that."""
+        if self._reading is not None and isinstance(self._reader, LogReader):
+            self._reading.cancel()
+
+
+def _fills_gap(batch: Batch) -> bool:
+    with contextlib.suppress(DecodeError):
+        return (
+            batch.is_progress and bool(batch.meta) and any(gap.is_filled for gap in report_gaps(batch.meta))
+        )
+    return False

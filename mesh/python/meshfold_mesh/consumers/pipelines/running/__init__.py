@@ -1,0 +1,1 @@
+"""One run of a pipeline, from its checkpoint to its stop."""

@@ -1,0 +1,1 @@
+"""How many events a pipeline processes at once, what a failure causes, and when a checkpoint is due."""

@@ -1,0 +1,1 @@
+"""Carries the messages of a link through a relay: reliably, in order, and within a budget."""

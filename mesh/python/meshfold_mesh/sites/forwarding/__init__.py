@@ -1,0 +1,1 @@
+"""What crosses a link besides events: calls, queries, revocations and format levels."""

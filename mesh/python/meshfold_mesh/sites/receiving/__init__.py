@@ -1,0 +1,1 @@
+"""Receives the bundles of incoming routes, and stores them in mirrors."""

@@ -1,0 +1,1 @@
+"""Takes the entries of outgoing routes from this mesh's store, and sends them."""

@@ -1,0 +1,1 @@
+"""The tasks of Meshfold's consumers, their commands, and the results that they have superseded."""

@@ -1,0 +1,790 @@
+"""The tasks of all consumers in the control log, and their pending commands.
+
+| key below `durable/` | record |
+|---|---|
+| `consumer/NAME NODE TASK` | a `TaskRecord`. NODE's disk has the checkpoint; empty with failover |
+| `command/NAME NODE TASK` | the command that it has not applied yet |
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from meshfold_consensus.elections import PREFIX as ELECTIONS
+from meshfold_consensus.raft_log import RaftLog
+from meshfold_core.errors import GrantDenied, WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_core.record_codec import Codec
+from meshfold_mesh.consumers.options import PARTITIONS_MAX
+from meshfold_mesh.consumers.partitions.assignment import task_names
+from meshfold_mesh.durable.entry import ProducerId
+from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.consumer_names import (
+    TaskName,
+    allow_running,
+    consumer_pattern,
+    may_list_consumer,
+    require_consumer_control,
+)
+from meshfold_mesh.member.enrolment.link_grants import selects
+from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.access import StoredObject
+from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.consumers import (
+    CONSUMER_CANCEL,
+    CONSUMER_COMMAND,
+    CONSUMER_LIST,
+    CONSUMER_MOVE,
+    CONSUMER_PENDING,
+    CONSUMER_PRODUCER,
+    CONSUMER_REGISTER,
+    CONSUMER_TASKS,
+    CONSUMER_UNREGISTER,
+    TASK_PROGRESS,
+    ConsumerCommand,
+    ConsumerKind,
+    ConsumerName,
+    FindProducer,
+    InputCount,
+    ListedTask,
+    ListTasks,
+    MoveTask,
+    PendingCommand,
+    PendingQuery,
+    ProducingTask,
+    RegisterTask,
+    SetTasks,
+    SubmitCommand,
+    TaskPage,
+    command_name,
+)
+from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
+from meshfold_mesh.protocol.partition import Partition
+from meshfold_mesh.protocol.producer_groups import consumer_group
+from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.protocol.supersessions import (
+    DOWNSTREAM_SHOWN_MAX,
+    NEVER,
+    STATE_ID_BYTES,
+    Downstream,
+    DownstreamConsumer,
+    Limitation,
+    Recomputing,
+    Supersession,
+)
+from meshfold_mesh.rpc.request_work import RequestWork
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.store.catalog.listing import StoredRoutes
+from meshfold_mesh.voter.store.catalog.record_quotas import RecordQuotas
+from meshfold_mesh.voter.store.catalog.store_catalog import (
+    PREFIX,
+    TASK_RECORD,
+    StoreCatalog,
+    TaskRecord,
+    task_key,
+)
+from meshfold_mesh.voter.store.consumers.downstream import ConsumerKey, ConsumerTopology
+from meshfold_mesh.voter.store.consumers.sole_pipelines import SolePipelines
+from meshfold_mesh.voter.store.consumers.supersession_records import SupersessionRecords
+from meshfold_security import Identity
+
+__all__ = ("ConsumerRecords",)
+
+TASKS: Final = f"{PREFIX}consumer/"
+COMMANDS: Final = f"{PREFIX}command/"
+#: A page ends with the record that exceeds this size.
+PAGE_BYTES: Final = 96 * 1024
+#: The work units for each input of a task that is registered or listed.
+INPUT_WORK: Final = 20
+#: The work units for checking whether a member may list a task.
+SCAN_WORK: Final = 5
+#: The state ids of one task that a rewind supersedes. It gets a new one with each rewind or lost checkpoint.
+STATE_IDS_MAX: Final = 64
+_COMMAND: Final = Codec("control.consumer_command", ConsumerCommand)
+
+_States = dict[tuple[str, Partition | None], RouteState | None]
+
+
+def _has_moved(value: bytes) -> bool:
+    """Return whether a record belongs to a checkpoint that was moved off a disk.
+
+    Such a record only names the producer of earlier outputs.
+    """
+    record = TASK_RECORD.decode(value)
+    return record.is_removed and not record.token
+
+
+class ConsumerRecords:
+    """Serves the queries about consumers on the leading voter.
+
+    :param fingerprint: that of the mesh
+    :param store_statement: see `StreamMonitor.store_statement`
+    :param is_behind: returns `StreamMonitor.is_behind` for the address of a route
+    :param count_until_now: waits briefly until the stored entries of some routes are counted
+    """
+
+    def __init__(
+        self,
+        *,
+        fingerprint: str,
+        trust: MeshTrust,
+        audit: AuditLog,
+        handlers: Handlers,
+        log: RaftLog,
+        rules: RulesLog,
+        quotas: RecordQuotas,
+        stored: StoredRoutes,
+        catalog: StoreCatalog,
+        supersessions: SupersessionRecords,
+        store_statement: Callable[[str], Awaitable[None]],
+        is_behind: Callable[[str], bool],
+        count_until_now: Callable[[Sequence[str]], Awaitable[None]],
+        request_work: RequestWork,
+    ) -> None:
+        self._is_behind = is_behind
+        self._count_until_now = count_until_now
+        self._fingerprint = fingerprint
+        self._trust = trust
+        self._book = trust.book
+        self._audit = audit
+        self._log = log
+        self._rules = rules
+        self._quotas = quotas
+        self._stored = stored
+        self._catalog = catalog
+        self._supersessions = supersessions
+        self._store_statement = store_statement
+        self._request_work = request_work
+        self._changing_commands = asyncio.Lock()
+        self._sole = SolePipelines(trust, log, catalog)
+        handlers.serve(CONSUMER_REGISTER, self._register)
+        handlers.serve(CONSUMER_PENDING, self._pending)
+        handlers.serve(CONSUMER_TASKS, self._set_tasks)
+        handlers.serve(CONSUMER_MOVE, self._move)
+        handlers.serve(CONSUMER_LIST, self._list)
+        handlers.serve(CONSUMER_COMMAND, self._submit, lookup=self._lookup)
+        handlers.serve(CONSUMER_CANCEL, self._cancel, lookup=self._lookup)
+        handlers.serve(CONSUMER_UNREGISTER, self._unregister, lookup=self._lookup)
+        handlers.serve(CONSUMER_PRODUCER, self._find_producer)
+
+    def _command(self, key: str) -> ConsumerCommand | None:
+        saved = self._log.state.values.get(COMMANDS + key)
+        return None if saved is None else _COMMAND.decode(saved.value)
+
+    async def _values(self, prefix: str) -> dict[str, bytes]:
+        """Return the records whose keys begin with `prefix`, in key order."""
+        # Proves that this voter leads, and has every record.
+        await self._log.get(TASKS)
+        saved = self._log.state.snapshot(TASKS + prefix)
+        return {key.removeprefix(TASKS): saved[key].value for key in sorted(saved)}
+
+    def _checked(self, sender: Identity, query: RegisterTask) -> TaskRecord:
+        name = TaskName(query.name, query.task)
+        consumer_pattern(name.consumer)
+        progress = TASK_PROGRESS.decode_untrusted(query.progress, "format")
+        self._request_work.add(sender, INPUT_WORK * (len(progress.inputs) + len(progress.ordered_inputs)))
+        for route in progress.ordered_inputs:
+            # The rewinds of other consumers parse them.
+            Address.parse(route)
+        inputs = [
+            msgspec.structs.replace(count, route=Address.parse(count.route).text) for count in progress.inputs
+        ]
+        group = consumer_group(self._fingerprint, name.consumer) if query.token else b""
+        return TaskRecord(
+            name=name.consumer,
+            task=name.task,
+            kind=query.kind,
+            token=query.token,
+            node=sender.name,
+            node_id=sender.tag.hex(),
+            producer=ProducerId.of_task(name, group).producer(sender.tag),
+            progress=msgspec.structs.replace(progress, inputs=inputs),
+        )
+
+    def _continued(self, key: str, record: TaskRecord) -> TaskRecord:
+        """Return a new record with what the voters remember of its task."""
+        saved = self._log.state.values.get(TASKS + key)
+        known = record if saved is None else TASK_RECORD.decode(saved.value)
+        progress = record.progress
+        state_ids = known.state_ids
+        if len(progress.state_id) == STATE_ID_BYTES:
+            state_ids = (*(other for other in state_ids if other != progress.state_id), progress.state_id)
+        command = self._command(key)
+        is_requested = command is not None and not command.is_forward
+        is_pending = command is not None and command.id != progress.command.id
+        may_supersede = (is_requested and is_pending) or (
+            progress.is_recomputing and (is_requested or known.may_supersede)
+        )
+        return msgspec.structs.replace(
+            record, state_ids=state_ids[-STATE_IDS_MAX:], may_supersede=may_supersede
+        )
+
+    async def _register(self, sender: Identity, query: RegisterTask) -> PendingCommand:
+        record = self._checked(sender, query)
+        key = task_key(record.name, "" if record.token else record.node, record.task)
+        known = await self._log.get(TASKS + key)
+        previous = None if known is None else TASK_RECORD.decode(known.value)
+        if previous is not None and previous.token > record.token and not self._has_newest_lease(record):
+            # Another node has taken over.
+            return PendingCommand(None)
+        was_rewound = key in self._catalog.rewound_tasks
+        record = self._continued(key, record)
+        if record.progress.recomputed_ns < NEVER:
+            async with self._changing_commands:
+                await self._supersede(key, record)
+        value = TASK_RECORD.encode(record)
+        if known is None or known.value != value:
+            self._request_work.add(sender, INPUT_WORK * len(query.sole_outputs))
+            with (
+                self._sole.admitted(record, previous, query.sole_outputs),
+                self._quotas.reserved((f"consumer/{key}", value)),
+            ):
+                await self._log.put(TASKS + key, value)
+        async with self._changing_commands:
+            if record.token:
+                await self._remove_invented(record)
+            command = self._command(key)
+            if command is not None and command.id == record.progress.command.id:
+                await self._log.delete(COMMANDS + key)
+                command = None
+        if record.may_supersede or was_rewound:
+            # Other sites learn of a rewind before its first result, and of its end after the last one.
+            for address in self._catalog.outputs(record):
+                await self._store_statement(address.text)
+        inputs = [parse_address(route) for route in record.routes]
+        supersessions = self._supersessions.of(inputs)
+        is_deleting = record.kind == "sink" and record.progress.limitation is None
+        recomputing = {
+            text: producers
+            for text, producers in (self.recomputing() if is_deleting else {}).items()
+            if any(route.covers(parse_address(text)) for route in inputs)
+        }
+        answer = PendingCommand(None, supersessions=supersessions, recomputing=recomputing)
+        if command is not None and not command.is_forward:
+            if await self._awaits_upstream(sender, record, command):
+                return msgspec.structs.replace(answer, awaits_upstream=True)
+            expired_ns = self._expired_ns(sender, inputs)
+            command = msgspec.structs.replace(command, end_ns=time.time_ns(), expired_ns=expired_ns)
+        is_superseded = command is None and self._is_superseded(record)
+        return msgspec.structs.replace(answer, command=command, is_superseded=is_superseded)
+
+    def _is_retired(self, record: TaskRecord) -> bool:
+        """Return whether the node that has last reported a task is retired."""
+        return self._trust.is_retired_tag(bytes.fromhex(record.node_id))
+
+    async def _remove_invented(self, running: TaskRecord) -> None:
+        """Remove the tasks that retired nodes have registered, and that a running version does not have."""
+        tasks = {running.task, *task_names(min(running.progress.partitions, PARTITIONS_MAX))}
+        prefix = task_key(running.name, "", "")
+        for key, saved in self._log.state.snapshot(TASKS + prefix).items():
+            if key.removeprefix(TASKS + prefix) not in tasks and self._is_retired(
+                other := TASK_RECORD.decode(saved.value)
+            ):
+                await self._remove(key.removeprefix(TASKS), other, running.token)
+
+    def _has_newest_lease(self, record: TaskRecord) -> bool:
+        """Return whether the election of a task has issued no later token. A higher one is then forged."""
+        lease = self._log.state.values.get(ELECTIONS + TaskName(record.name, record.task).election)
+        return lease is not None and lease.version == record.token
+
+    def _retired_runners(self, consumer: str) -> int:
+        return sum(map(self._trust.is_retired, self._catalog.runners(consumer)))
+
+    def _is_superseded(self, record: TaskRecord) -> bool:
+        """See `PendingCommand.is_superseded`."""
+        state = record.producer + record.progress.state_id
+        outputs = self._catalog.outputs(record) if record.token else []
+        # Superseding needs a writer of the route, but no member of the producer group.
+        return any(
+            self._trust.is_retired(Identity.parse(writer.identity))
+            for address in outputs
+            if self._supersessions.of_address(address.text).get(state, Supersession()).superseded_ns < NEVER
+            for writer in self._catalog.writers(address.text).values()
+        )
+
+    def _expired_ns(self, reader: Identity, inputs: Sequence[Address]) -> int:
+        times_ns = (
+            self._stored.expired_ns(address, self._book.opens_since(reader.tag, action, address) * 10**6)
+            for address in inputs
+            for action in (Action.META_READ, Action.PAYLOAD_OPEN)
+        )
+        return max(times_ns, default=0)
+
+    async def _supersede(self, key: str, record: TaskRecord) -> None:
+        """Record that the results of a task's state replace the earlier results of its consumer.
+
+        Those of its other partitions follow with their own reports. The voters derive each producer from
+        the node or the consumer, so no task can name that of another writer.
+        """
+        values = await self._values(f"{record.name} ")
+        records = {other: TASK_RECORD.decode(value) for other, value in values.items()}
+        prefix = key.removesuffix(record.task)
+        own = [known for other, known in records.items() if other.startswith(prefix) and not known.is_removed]
+        command = self._command(key)
+        is_requested = command is not None and not command.is_forward
+        if not (record.state_ids and (is_requested or any(known.may_supersede for known in own))):
+            return
+        # It has replaced its removed partitions, and itself from before a migration of its checkpoint.
+        earlier = [known for known in records.values() if known.is_removed and (known.token or record.token)]
+        since_ns = record.progress.recomputed_ns
+        states = {
+            known.producer + state_id: Supersession(superseded_ns=since_ns)
+            for known in (*earlier, record)
+            for state_id in known.state_ids
+        }
+        states[record.producer + record.state_ids[-1]] = Supersession(recomputed_ns=since_ns)
+        for address in self._catalog.outputs(record):
+            if await self._supersessions.add(address.text, record.node, states):
+                await self._store_statement(address.text)
+
+    async def readers_of(self, address: Address) -> list[TaskRecord]:
+        """Return the tasks that supersessions on a route concern.
+
+        It raises the errors of `ControlLog.get`.
+        """
+        return [
+            record
+            for record in map(TASK_RECORD.decode, (await self._values("")).values())
+            if not record.is_removed
+            and (record.kind == "pipeline" or record.progress.limitation is None)
+            and any(parse_address(route).covers(address) for route in record.routes)
+        ]
+
+    async def _topology(self, sender: Identity) -> ConsumerTopology:
+        values = await self._values("")
+        await self._request_work.throttle(sender, SCAN_WORK * len(values))
+        return ConsumerTopology(map(TASK_RECORD.decode, values.values()), self._catalog.outputs)
+
+    def _commands_of(self, topology: ConsumerTopology, consumer: ConsumerKey) -> list[ConsumerCommand]:
+        keys = (task_key(*consumer, task.task) for task in topology.tasks[consumer])
+        return list(filter(None, map(self._command, keys)))
+
+    def _current_outputs(self, task: TaskRecord) -> list[Address]:
+        """Return the outputs of a task, or none if its node is retired."""
+        outputs = self._catalog.outputs(task)
+        writer = self._catalog.writer(outputs[0].text, bytes.fromhex(task.node_id)) if outputs else None
+        return [] if writer is None or self._trust.is_retired(Identity.parse(writer.identity)) else outputs
+
+    def _is_recomputing(self, task: TaskRecord) -> bool:
+        return task.may_supersede and task.progress.is_recomputing and bool(self._current_outputs(task))
+
+    def recomputing(self) -> Recomputing:
+        """Return the rewinds that have yet to store results, including those that have not begun."""
+        commands = (key.removeprefix(COMMANDS) for key in self._log.state.snapshot(COMMANDS))
+        pending = {key for key in commands if (command := self._command(key)) and not command.is_forward}
+        producers = {address: {b""} for address in self._supersessions.recomputing_mirrors()}
+        for prefix in {key.rpartition(" ")[0] for key in pending | self._catalog.rewound_tasks}:
+            name, node = prefix.split(" ")
+            tasks = self._records(task_key(name, node, ""))
+            if any(
+                # Only a task with failover can apply its command on another node.
+                (key in pending and (task.token or not self._is_retired(task)))
+                or (not task.is_removed and self._is_recomputing(task))
+                for key, task in tasks.items()
+            ):
+                # It also supersedes its results from before a migration of its checkpoint.
+                others = self._records(task_key(name, "", "") if node else f"{name} ").values()
+                own = [*tasks.values(), *(task for task in others if task.is_removed)]
+                for address in {address.text for task in own for address in self._catalog.outputs(task)}:
+                    producers.setdefault(address, set()).update(
+                        task.producer for task in own if task.producer
+                    )
+        return {address: sorted(of_route) for address, of_route in producers.items()}
+
+    def _records(self, prefix: str) -> dict[str, TaskRecord]:
+        saved = self._log.state.snapshot(TASKS + prefix)
+        return {key.removeprefix(TASKS): TASK_RECORD.decode(own.value) for key, own in saved.items()}
+
+    async def _awaits_upstream(self, sender: Identity, record: TaskRecord, command: ConsumerCommand) -> bool:
+        """Return whether a pipeline that writes an input of a task has yet to store recomputed results.
+
+        An operator's own command waits for a rewind that has not begun only if that was to correct the task.
+        """
+        if record.kind != "pipeline" and not command.is_downstream:
+            return False
+        topology = await self._topology(sender)
+        rewinding = (
+            consumer
+            for consumer, tasks in topology.tasks.items()
+            if consumer != (record.name, "" if record.token else record.node)
+            and (
+                any(map(self._is_recomputing, tasks))
+                or (
+                    command.follows_upstream
+                    # Only a task with failover can apply its command on another node.
+                    and (tasks[0].token or not self._is_retired(tasks[0]))
+                    and any(not other.is_forward for other in self._commands_of(topology, consumer))
+                )
+            )
+        )
+        inputs = [route for route in record.routes if route not in record.progress.ordered_inputs]
+        return topology.is_written_by(inputs, rewinding)
+
+    async def _pending(self, sender: Identity, query: PendingQuery) -> PendingCommand:
+        key = task_key(query.name, "" if query.failover else sender.name, query.task)
+        await self._log.get(COMMANDS + key)
+        retired = self._retired_runners(query.name) if query.failover else 0
+        if (command := self._command(key)) is None or command.is_downstream:
+            return PendingCommand(None, retired_runners=retired)
+        saved = self._log.state.values.get(TASKS + key)
+        inputs = [] if saved is None else list(map(parse_address, TASK_RECORD.decode(saved.value).routes))
+        command = msgspec.structs.replace(command, expired_ns=self._expired_ns(sender, inputs))
+        return PendingCommand(command, supersessions=self._supersessions.of(inputs), retired_runners=retired)
+
+    async def _set_tasks(self, sender: Identity, query: SetTasks) -> Empty:
+        values = await self._values(task_key(query.name, "", ""))
+        async with self._changing_commands:
+            if (waiting := next(filter(self._command, values), None)) is not None:
+                command = self._log.state.values[COMMANDS + waiting].value
+                keys = {task_key(query.name, "", task): task for task in query.tasks}
+                await self._add_placeholders(sender, TASK_RECORD.decode(values[waiting]), keys)
+                for key in keys:
+                    await self._log.put(COMMANDS + key, command)
+            for key, value in values.items():
+                record = TASK_RECORD.decode(value)
+                if record.task not in query.tasks and record.token < query.token:
+                    await self._remove(key, record, query.token)
+        return NOTHING
+
+    async def _add_placeholders(self, sender: Identity, like: TaskRecord, tasks: Mapping[str, str]) -> None:
+        """Add a record for each task that has never run.
+
+        Its command then counts towards a quota, and can be removed.
+
+        :param tasks: the task names by key
+        """
+        records = {
+            key: msgspec.structs.replace(
+                like,
+                task=task,
+                token=1,
+                node=sender.name,
+                node_id=sender.tag.hex(),
+                producer=b"",
+                state_ids=(),
+                is_removed=True,
+            )
+            for key, task in tasks.items()
+            if TASKS + key not in self._log.state.values
+        }
+        with self._quotas.reserved(
+            *((f"consumer/{key}", TASK_RECORD.encode(record)) for key, record in records.items())
+        ):
+            for key, record in records.items():
+                await self._log.put(TASKS + key, TASK_RECORD.encode(record))
+
+    async def _remove(self, key: str, record: TaskRecord, token: int) -> None:
+        if not record.is_removed:
+            removed = msgspec.structs.replace(record, token=token, is_removed=True)
+            await self._log.put(TASKS + key, TASK_RECORD.encode(removed))
+        if self._command(key) is not None:
+            await self._log.delete(COMMANDS + key)
+
+    async def _move(self, sender: Identity, query: MoveTask) -> Empty:
+        name = query.task.name
+        token = query.task.token
+        to_disk = query.to == "disk"
+        record = self._checked(sender, msgspec.structs.replace(query.task, token=0 if to_disk else token))
+        async with self._changing_commands:
+            at_broker = await self._values(task_key(name, "", ""))
+            on_disk = await self._values(task_key(name, sender.name, ""))
+            earlier = at_broker if to_disk else on_disk
+            if query.to != "nowhere":
+                if any(TASK_RECORD.decode(value).token > token for value in at_broker.values()):
+                    # Another node has taken over, so the changelog rejects the sender.
+                    return NOTHING
+                key = task_key(name, sender.name if to_disk else "", record.task)
+                record = self._continued(key, record)
+                with self._quotas.reserved((f"consumer/{key}", TASK_RECORD.encode(record))):
+                    await self._log.put(TASKS + key, TASK_RECORD.encode(record))
+                if (command := next(filter(None, map(self._command, earlier)), None)) is not None:
+                    await self._log.put(COMMANDS + key, _COMMAND.encode(command))
+            for key, value in earlier.items():
+                await self._remove(key, TASK_RECORD.decode(value), token if to_disk else 0)
+        return NOTHING
+
+    def has_task(self, name: TaskName) -> bool:
+        """Return whether a task with failover has run, and its consumer still has it."""
+        saved = self._log.state.values.get(TASKS + task_key(name.consumer, "", name.task))
+        return saved is not None and not TASK_RECORD.decode(saved.value).is_removed
+
+    def _may_list(self, sender: Identity, record: TaskRecord) -> bool:
+        return may_list_consumer(self._book, sender, record.name, record.routes)
+
+    async def _list(self, sender: Identity, query: ListTasks) -> TaskPage:
+        tasks: list[ListedTask] = []
+        size_bytes = 0
+        states: _States = {}
+        # An administrator lists the tasks of all members, and must not be throttled for what they register.
+        payer = None if administers(self._book, sender) else sender
+        values = await self._values(query.name and f"{query.name} ")
+        if payer is not None:
+            await self._request_work.throttle(payer, SCAN_WORK * len(values))
+        for key, value in values.items():
+            if (
+                key > query.after
+                and not (record := TASK_RECORD.decode(value)).is_removed
+                and self._may_list(sender, record)
+            ):
+                tasks.append(self._listed(key, record, await self._stored_counts(payer, record, states)))
+                size_bytes += len(value)
+                if len(tasks) == PAGE_ROUTES_MAX or size_bytes >= PAGE_BYTES:
+                    return TaskPage(tasks, key)
+        return TaskPage(tasks, "")
+
+    async def all(self) -> list[ListedTask]:
+        """Return all tasks, for this voter itself. It raises the errors of `ControlLog.get`."""
+        tasks: list[ListedTask] = []
+        states: _States = {}
+        for key, value in (await self._values("")).items():
+            if not (record := TASK_RECORD.decode(value)).is_removed:
+                tasks.append(self._listed(key, record, await self._stored_counts(None, record, states)))
+                await asyncio.sleep(0)
+        return tasks
+
+    async def _stored_counts(
+        self, payer: Identity | None, record: TaskRecord, states: _States
+    ) -> list[InputCount]:
+        """Return `ListedTask.stored`.
+
+        :param states: a cache by pattern. A route matches only a few patterns, which bounds the cost
+        """
+        counts: list[InputCount] = []
+        if payer is not None:
+            await self._request_work.throttle(payer, INPUT_WORK * len(record.routes))
+        for passed in record.progress.inputs:
+            address = Address.parse(passed.route)
+            key = address.pattern, passed.partition
+            if key not in states:
+                if payer is not None:
+                    await self._stored.charge(payer, address)
+                states[key] = self._stored.state(address.text, partition=passed.partition)
+            if (state := states[key]) is not None:
+                counts.append(_count(passed, state))
+        return counts
+
+    def _listed(self, key: str, record: TaskRecord, stored: list[InputCount]) -> ListedTask:
+        return ListedTask(
+            name=record.name,
+            task=record.task,
+            kind=record.kind,
+            failover=bool(record.token),
+            node=record.node,
+            producer=record.producer,
+            progress=record.progress,
+            command=self._command(key),
+            stored=stored,
+            may_fail_over=self._may_fail_over(record),
+            is_retired=self._is_retired(record),
+            is_voter_behind=any(map(self._is_behind, record.routes)),
+        )
+
+    def _may_fail_over(self, record: TaskRecord) -> bool:
+        """A stopped node may not have received the grant for its role yet."""
+        held = self._book.grants_of(bytes.fromhex(record.node_id))
+        return self._rules.lets_run(record.node, record.name) or any(
+            allow_running(grant.capabilities, record.name) for grant in held
+        )
+
+    def _states(self, inputs: Sequence[InputCount]) -> Iterator[tuple[InputCount, RouteState]]:
+        for passed in inputs:
+            if (state := self._stored.state(passed.route, partition=passed.partition)) is not None:
+                yield passed, state
+
+    async def _find_producer(self, sender: Identity, query: FindProducer) -> ProducingTask:
+        for value in (await self._values("")).values():
+            if query.producer in value and (record := TASK_RECORD.decode(value)).producer == query.producer:
+                task = TaskName(record.name, record.task).text if self._may_list(sender, record) else ""
+                return ProducingTask(record.node, record.node_id, task)
+        return ProducingTask()
+
+    async def _lookup(self, query: SubmitCommand | ConsumerName) -> StoredObject:
+        consumer = query.consumer if isinstance(query, SubmitCommand) else query
+        if not consumer.node:
+            return StoredObject(has_failover=True)
+        return StoredObject(_inputs_of(await self._tasks_of(consumer)), unknown=_unknown(consumer))
+
+    async def _tasks_of(self, consumer: ConsumerName) -> dict[str, TaskRecord]:
+        values = await self._values(task_key(consumer.name, consumer.node, ""))
+        if not values:
+            raise _unknown(consumer)
+        return {key: TASK_RECORD.decode(value) for key, value in values.items()}
+
+    async def _controlled(
+        self, sender: Identity, consumer: ConsumerName, action: str, *, is_dry_run: bool = False
+    ) -> dict[str, TaskRecord]:
+        """Return the tasks of a consumer by their keys, and audit the command."""
+        records = await self._tasks_of(consumer)
+        if not is_dry_run:
+            self._audit_command(sender, action, (consumer.name, consumer.node), _inputs_of(records))
+        return records
+
+    def _audit_command(self, sender: Identity, action: str, consumer: ConsumerKey, routes: list[str]) -> None:
+        short = Address.parse(routes[0]).short if routes else ""
+        self._audit.record(sender.name, f"{action} consumer", short, True, " ".join(consumer).strip())
+
+    async def _submit(self, sender: Identity, query: SubmitCommand) -> Downstream:
+        records = await self._controlled(
+            sender, query.consumer, command_name(query.action), is_dry_run=query.is_dry_run
+        )
+        readers = {key: record for key, record in records.items() if not record.is_removed}
+        name = query.consumer.name
+        is_backward = query.action == "seek_backward"
+        if query.action != "skip" and not query.is_dry_run:
+            # The command applies to all that was stored before it.
+            await self._count_until_now(
+                [route for route in _inputs_of(records) if self._stored.state(route) is not None]
+            )
+        async with self._changing_commands:
+            for key, record in readers.items():
+                _require_support(record.kind, query)
+                waiting = self._command(key)
+                if waiting and waiting.id != query.id and not (waiting.is_downstream and is_backward):
+                    raise WiringError(
+                        f"the consumer {name} has not applied the command {command_name(waiting.action)} yet",
+                        fix="start it if it is stopped, and let any rewind upstream finish;"
+                        " or cancel that command with `meshfold consumer cancel`",
+                        item=name,
+                    )
+            downstream = Downstream()
+            corrections: dict[str, ConsumerCommand] = {}
+            if is_backward and any(record.kind == "pipeline" for record in readers.values()):
+                await self._supersessions.require_room(
+                    [(task.node, route) for task in readers.values() for route in self._current_outputs(task)]
+                )
+                downstream, corrections = await self._plan_downstream(sender, query)
+            # Nothing is awaited, so all partitions get the same end of the inputs.
+            commands = {key: self._resolved(query, key, record) for key, record in readers.items()}
+            # In this order, none is released before the command upstream exists.
+            for key, command in () if query.is_dry_run else (commands | corrections).items():
+                await self._log.put(COMMANDS + key, _COMMAND.encode(command))
+        return downstream
+
+    async def _plan_downstream(
+        self, sender: Identity, query: SubmitCommand
+    ) -> tuple[Downstream, dict[str, ConsumerCommand]]:
+        """Return the consumers that a rewind reaches, and the commands of the tasks that it corrects."""
+        topology = await self._topology(sender)
+
+        def expired_ns(routes: Sequence[str]) -> int:
+            return max((self._stored.expired_ns(parse_address(route)) for route in routes), default=0)
+
+        def limitation_of(consumer: ConsumerKey) -> Limitation | None:
+            name, node = consumer
+            routes = topology.tasks[consumer][0].routes
+            try:
+                require_consumer_control(self._book, sender, name, routes, "rewind", failover=not node)
+            except GrantDenied:
+                return "permission"
+            if expired_ns(topology.tasks[consumer][0].progress.ordered_inputs):
+                return "expired_table"
+            pending = self._commands_of(topology, consumer)
+            return None if all(command.is_downstream for command in pending) else "pending"
+
+        root = query.consumer.name, query.consumer.node
+        reached = topology.downstream(root, limitation_of)
+        corrected = [consumer for consumer, limitation in reached.items() if limitation is None]
+        now_ms = time.time_ns() // 10**6
+        command = ConsumerCommand(
+            query.id, "seek_backward", at_ms=now_ms, is_downstream=True, follows_upstream=True
+        )
+        commands = {task_key(*key, task.task): command for key in corrected for task in topology.tasks[key]}
+        for consumer in () if query.is_dry_run else corrected:
+            self._audit_command(sender, "rewind", consumer, topology.tasks[consumer][0].routes)
+        since_ns = query.time_ns or 0
+        shown = [
+            DownstreamConsumer(
+                *consumer, task.kind, limitation, ns if (ns := expired_ns(task.routes)) > since_ns else 0
+            )
+            for consumer, limitation in reached.items()
+            if self._may_list(sender, task := topology.tasks[consumer][0])
+        ][:DOWNSTREAM_SHOWN_MAX]
+        outputs = {address.text for consumer in (root, *corrected) for address in topology.outputs(consumer)}
+        sites = [
+            site
+            for site, patterns in self._catalog.sent_patterns().items()
+            if any(selects(patterns, address) for address in outputs)
+        ]
+        rewound = (task for consumer in (root, *corrected) for task in topology.tasks.get(consumer, ()))
+        ordered_inputs = {
+            route for task in rewound for route in task.routes if route in task.progress.ordered_inputs
+        }
+        is_reordered = any(self._stored.predates_loss(parse_address(route)) for route in ordered_inputs)
+        omitted = len(reached) - len(shown)
+        return Downstream(shown, omitted, sites[:DOWNSTREAM_SHOWN_MAX], is_reordered), commands
+
+    def _resolved(self, query: SubmitCommand, key: str, record: TaskRecord) -> ConsumerCommand:
+        whole = self._states([InputCount(route) for route in record.routes])
+        end_ns = max((state.newest.time_ns + 1 for _, state in whole), default=0)
+        now_ms = time.time_ns() // 10**6
+        if query.time_ns is not None or not whole:
+            # The voters may not have counted the newest entries yet, and never count those of a local route.
+            end_ns = max(end_ns, time.time_ns())
+        stored = [_count(passed, state) for passed, state in self._states(record.progress.inputs)]
+        command = ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms, query.time_ns)
+        replaced = self._command(key)
+        return msgspec.structs.replace(command, follows_upstream=bool(replaced and replaced.follows_upstream))
+
+    async def _cancel(self, sender: Identity, query: ConsumerName) -> Empty:
+        records = await self._controlled(sender, query, "cancel the command of")
+        async with self._changing_commands:
+            for key in records:
+                await self._log.delete(COMMANDS + key)
+        return NOTHING
+
+    async def _unregister(self, sender: Identity, query: ConsumerName) -> Empty:
+        forgotten = await self._controlled(sender, query, "unregister")
+        moved = [key for key, value in (await self._values(f"{query.name} ")).items() if _has_moved(value)]
+        for key in dict.fromkeys([*forgotten, *moved]):
+            await self._log.delete(COMMANDS + key)
+            await self._log.delete(TASKS + key)
+        return NOTHING
+
+
+def _unknown(consumer: ConsumerName) -> WiringError:
+    fix = "`meshfold consumer ls` lists all"
+    return WiringError(f"there is no consumer {consumer.name}", fix=fix, item=consumer.name)
+
+
+def _inputs_of(records: Mapping[str, TaskRecord]) -> list[str]:
+    return sorted({route for record in records.values() for route in record.routes})
+
+
+def _count(passed: InputCount, state: RouteState) -> InputCount:
+    """Return the stored events of a task's input."""
+    return InputCount(
+        passed.route,
+        state.generation,
+        state.expired_events + state.events,
+        expired=state.expired_events,
+        has_uncounted_expiry=state.has_uncounted_expiry,
+        lost=state.lost_events,
+        partition=passed.partition,
+    )
+
+
+def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
+    name = query.consumer.name
+    if kind == "queue" and query.event:
+        fix = f"remove the job with `meshfold queue cancel {name} --job ID`"
+        raise WiringError(f"{name} is a queue, whose jobs have no order", fix=fix, item=name)
+    if kind == "queue" and query.action == "seek_backward":
+        raise WiringError(
+            f"{name} is a queue, so it cannot rewind: its workers may hold jobs that it would deliver again",
+            fix="empty it with `meshfold queue purge`, or declare it under a new name with since=",
+            item=name,
+        )
+    if kind == "pipeline" and query.event:
+        raise WiringError(
+            f"{name} is a pipeline, which cannot skip a single event",
+            fix="an event that fails becomes a dead letter after its retries; to skip a backlog,"
+            " run `meshfold consumer seek`",
+            item=name,
+        )

@@ -1,0 +1,1 @@
+"""Decides which routes exist, with which schemas, and who writes which of their keys."""

@@ -1,0 +1,1 @@
+"""Keeps routes within their retention, and nodes within their quotas."""
