@@ -3,6 +3,8 @@ so that whoever supervises it starts it anew.
 """
 
 import asyncio
+import contextlib
+import signal
 import sys
 
 import pytest
@@ -13,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.real_server("real processes")]
 
 WAIT_S = 100.0
 COMMON = """
-import asyncio, errno, os, sys, time
+import asyncio, errno, os, signal, sys, time
 from meshfold_consensus import disk
 from meshfold.mesh import Node
 
@@ -25,22 +27,33 @@ def use(node):
     return node.control_log.put("app/hub/k", b"1")
 """
 BLOCKING = """
+signal.signal(signal.SIGINT, signal.default_int_handler)
 with Node.open("hub", context=sys.argv[1]) as node:
     use(node)
-    time.sleep(100)
+    time.sleep(1000)
+"""
+IN_A_FINALIZER = """
+class Slow:
+    def __del__(self):
+        use(node)
+        time.sleep(1000)
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+with Node.open("hub", context=sys.argv[1]) as node:
+    Slow()
+    time.sleep(1000)
 """
 ASYNC = """
 async def main():
     async with Node.open("hub", context=sys.argv[1]) as node:
         use(node)
-        await asyncio.sleep(100)
+        await asyncio.sleep(1000)
 
 asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("program", [BLOCKING, ASYNC], ids=["blocking", "async"])
-async def test_a_program_whose_voter_cannot_write_ends_with_an_error(mesh: LocalMesh, program: str) -> None:
+async def run(mesh: LocalMesh, program: str) -> tuple[int | None, str]:
     assert mesh.context is not None
     process = await asyncio.create_subprocess_exec(
         sys.executable,
@@ -49,8 +62,23 @@ async def test_a_program_whose_voter_cannot_write_ends_with_an_error(mesh: Local
         str(mesh.context.path),
         stderr=asyncio.subprocess.PIPE,
     )
-    async with asyncio.timeout(WAIT_S):
-        _, err = await process.communicate()
-    assert process.returncode not in (0, None), err.decode()
-    assert "StoreUnavailable" in err.decode().splitlines()[-1], err.decode()
-    assert "cannot be written: Input/output error" in err.decode()
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(process.wait(), WAIT_S)
+    if process.returncode is None:
+        process.kill()
+    _, err = await process.communicate()
+    return process.returncode, err.decode()
+
+
+@pytest.mark.parametrize("program", [BLOCKING, IN_A_FINALIZER, ASYNC], ids=["blocking", "finalizer", "async"])
+async def test_a_program_whose_voter_cannot_write_ends_with_an_error(mesh: LocalMesh, program: str) -> None:
+    code, err = await run(mesh, program)
+    assert code == 1, err
+    assert "StoreUnavailable" in err.splitlines()[-1], err
+    assert "cannot be written: Input/output error" in err
+
+
+async def test_a_background_job_that_ignores_interrupts_ends_too(mesh: LocalMesh) -> None:
+    code, err = await run(mesh, BLOCKING.replace("default_int_handler", "SIG_IGN"))
+    assert code == -signal.SIGTERM, err
+    assert "cannot be written: Input/output error" in err

@@ -2,12 +2,17 @@
 
 import asyncio
 import signal
+import sys
 import threading
+from typing import Final
 
 from meshfold_core.concurrency.scope import error_text
 from meshfold_core.logs import get_logger
 
 __all__ = ("CancelScope", "is_requested_end")
+
+#: Seconds after which a lost interrupt is repeated.
+REPEAT_S: Final = 2.0
 
 log = get_logger("meshfold.node")
 
@@ -64,12 +69,25 @@ class CancelScope:
         if not self._in_block:
             return
         if self._task is None:
-            main = threading.main_thread().ident
-            assert main is not None
-            # Like Ctrl+C, a signal also interrupts a call that blocks the main thread.
-            signal.pthread_kill(main, signal.SIGINT)
+            self._interrupt_main_thread()
         else:
             self._cancelled = self._task.cancel()
+
+    def _interrupt_main_thread(self) -> None:
+        """Signal the main thread, like Ctrl+C, until it handles the interrupt or leaves the block.
+
+        One signal is not enough: Python overlooks a signal that arrives just before a blocking system call,
+        and drops an interrupt in a finalizer.
+        """
+        main = threading.main_thread().ident
+        assert main is not None
+        if not self._in_block:
+            return
+        if not isinstance(sys._current_exceptions().get(main), KeyboardInterrupt):  # pyright: ignore[reportPrivateUsage]
+            # A shell script starts its background jobs with SIGINT ignored.
+            is_ignored = signal.getsignal(signal.SIGINT) == signal.SIG_IGN
+            signal.pthread_kill(main, signal.SIGTERM if is_ignored else signal.SIGINT)
+        asyncio.get_running_loop().call_later(REPEAT_S, self._interrupt_main_thread)
 
     def leave(self) -> None:
         """Record that the block has exited.
