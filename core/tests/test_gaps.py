@@ -349,6 +349,29 @@ def test_an_origin_that_stays_far_behind_holds_totals_back_for_eight_days_and_th
     assert "behind" in consumer.causes
 
 
+def test_wrong_dates_do_not_extend_the_wait_for_an_origin_that_stays_far_behind() -> None:
+    consumer = Consumer(totals)
+    for day in range(9):
+        consumer.publish("right", day * DAY, time=day * DAY)
+        consumer.publish("wrong", day * DAY, time=(day - 1000) * DAY)
+        consumer.publish("wrong", day * DAY, time=day * DAY + 3600)
+    assert "behind" in consumer.causes
+
+
+@pytest.mark.parametrize(("width", "is_replay"), [("1d", True), ("20d", False)])
+def test_a_clock_that_is_ahead_is_not_far_behind_after_a_long_pause(width: str, is_replay: bool) -> None:
+    consumer = Consumer(lambda pipe: totals(pipe, width))
+    if is_replay:
+        consumer.report("ahead", 0, Report().stored(START + 12 * DAY * S))
+    consumer.publish("ahead", 0, time=0)
+    for day in range(30):
+        consumer.publish("right", day * DAY, time=day * DAY)
+        if day in (0, 12):
+            consumer.publish("ahead", day * DAY, time=day * DAY + 3600)
+        consumer.clock("ahead", day * DAY, None)
+    assert (consumer.results[0], consumer.causes) == (("all", 3 if is_replay else 23), [])
+
+
 @pytest.mark.parametrize(
     ("statement", "expected"),
     [

@@ -43,7 +43,8 @@ impl Watermarks {
         if known.is_merged() || known.is_declared() {
             return;
         }
-        if known.watermark >= horizon {
+        // With a clock that is ahead, an item only confirms the time of an earlier one, which may be from before a long pause.
+        if known.watermark.max(known.deferred.unwrap_or(UNKNOWN)) >= horizon {
             known.renewed_at = 0;
         } else if known.renewed_at == 0 {
             known.renewed_at = minute_of(self.now);

@@ -51,7 +51,7 @@ pub(super) struct OriginTime {
     /// If its progress is passed on by itself: the last time that was.
     pub(super) told: Option<i64>,
     /// The first of its latest items whose times were all ahead. A clock with a constant offset advances by these.
-    deferred: Option<i64>,
+    pub(super) deferred: Option<i64>,
     pub(super) ahead: Ahead,
     pub(super) is_derived: bool,
     /// See `News::Reached`.
