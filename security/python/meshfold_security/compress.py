@@ -17,6 +17,7 @@ __all__ = ("SECTION_BYTES_MAX", "pack", "unpack")
 
 SECTION_BYTES_MAX: Final = 4 * 1024 * 1024
 _WINDOW_MAX: Final = 8 * 1024 * 1024
+#: The faster levels gain nothing overall, because their larger frames take longer to hash.
 _LEVEL: Final = 1
 _LARGE_BYTES: Final = 128 * 1024
 
