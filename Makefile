@@ -171,8 +171,6 @@ fix: bootstrap
 	$(BIN)/python -m tools.registry
 	$(BIN)/python -m tools.formats
 	$(BIN)/python -m tools.examples
-	$(BIN)/python -m tools.parity
-	$(BIN)/python -m tools.hostile_rows
 	$(BIN)/python -m tools.commands
 	$(BIN)/python -m tools.call_table
 	$(BIN)/python -m tools.template_page

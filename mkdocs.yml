@@ -192,9 +192,5 @@ nav:
       - contributing/engine.md
       - contributing/formats.md
       - contributing/releasing.md
-      - contributing/parity.md
       - contributing/security-claims.md
-      - contributing/hostile.md
       - contributing/test-coverage.md
-      - contributing/long-runs.md
-      - contributing/cryptography-speed.md

@@ -1,6 +1,8 @@
 """The importer maps the components of reflow to the standard library, and knows all others."""
 
 import itertools
+import runpy
+from pathlib import Path
 
 import numpy
 import pytest
@@ -9,15 +11,20 @@ from actors.tests.reflow_exports import export, single
 from meshfold.actors import Network
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
-from meshfold_actors.reflow.library import IMPORTED
+from meshfold_actors.reflow.components import COMPONENTS
+from meshfold_actors.reflow.library import COVERED, IMPORTED
 from meshfold_actors.templates import template_names
-from tools.parity import component_states
 
 pytestmark = pytest.mark.slow
 
+MEDIA = Path(__file__).parents[1] / "media/src/meshfold_media/reflow.py"
+
 
 def test_each_of_the_248_components_is_accounted_for_once() -> None:
-    names = [name for group in component_states().values() for name in group]
+    media = runpy.run_path(str(MEDIA))
+    groups = (*COVERED.values(), *media["COVERED"].values(), *media["MISSING"].values())
+    names = [*(COMPONENTS | IMPORTED), *media["IMPORTED"], *" ".join(groups).split()]
+    names.remove("sdf_marching_cubes")  # it is in one of reflow's packs, and not among the 248
     assert len(set(names)) == len(names) == 248
     assert {component.template for component in IMPORTED.values()} <= set(template_names())
 

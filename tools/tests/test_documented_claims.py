@@ -48,7 +48,7 @@ def test_a_page_names_tests_that_exist(page: str) -> None:
 
 
 def test_no_test_of_a_guarantee_or_a_claim_is_left_to_make_soak() -> None:
-    pages = (GUARANTEES, ROOT / "docs/contributing/security-claims.md", ROOT / "docs/contributing/parity.md")
+    pages = (GUARANTEES, ROOT / "docs/contributing/security-claims.md")
     named = {name for page in pages for name in re.findall(r"`(test_\w+)`", page.read_text())}
     long_runs = {
         name

@@ -1,4 +1,4 @@
-"""Every row of hostile input has a test that always has to pass, and the page of the manual is up to date."""
+"""Every row of hostile input has a test that always has to pass."""
 
 import tomllib
 from pathlib import Path
@@ -10,13 +10,13 @@ from tools.parity import passed
 
 
 def test_a_test_of_an_unknown_row_is_an_error() -> None:
-    source = {"rows": {"HW1": {"input": "a", "expect": "b"}}, "sections": {}}
+    source = {"rows": {"HW1": {"input": "a", "expect": "b"}}}
     with pytest.raises(SystemExit, match="HW2"):
         hostile_rows.table(source, [parity.Test("test_what", "mesh/tests/test_a.py", ["HW2"])])
 
 
 def test_a_row_needs_a_test_that_passed(tmp_path: Path) -> None:
-    source = {"rows": {name: {"input": "a", "expect": "b"} for name in ("HW1", "HW2")}, "sections": {}}
+    source = {"rows": {name: {"input": "a", "expect": "b"} for name in ("HW1", "HW2")}}
     rows = hostile_rows.table(
         source, [parity.Test("test_what", "mesh/tests/test_a.py", ["M1", "HW1", "HW2"])]
     )
@@ -35,4 +35,4 @@ def test_the_table_has_every_row_once_and_a_test_for_each() -> None:
     # A copied folder is two lives of one node: that is HK10.
     expected.remove("HF8")
     assert names == expected
-    assert hostile_rows.main(["--check"]) == 0, "run python -m tools.hostile_rows"
+    assert hostile_rows.main([]) == 0

@@ -9,7 +9,6 @@ import pytest
 from tools import parity
 
 SOURCE = {
-    "sections": {"M1": "Names"},
     "rows": {
         "M1": {"title": "One", "api": "`a`"},
         "M2": {"title": "Two", "api": "`b`", "lacks": "half of it"},
@@ -41,18 +40,13 @@ def rows(tmp_path: Path) -> dict[str, parity.Row]:
     return parity.table(SOURCE, list(parity.tests(tmp_path)))
 
 
-def test_states_come_from_tests(rows: dict[str, parity.Row]) -> None:
-    assert {key: row.state for key, row in rows.items()} == {
-        "M1": "works",
-        "M2": "partly: half of it",
-        "M3": "elsewhere: another project",
-        "M4": "not yet",
-        "R2": "works in one process: use `f`",
+def test_a_row_has_the_tests_that_always_have_to_pass(rows: dict[str, parity.Row]) -> None:
+    assert {key: [test.name for test in row.tests] for key, row in rows.items() if row.is_claimed} == {
+        "M1": ["test_holds", "test_again"],
+        "M2": ["test_holds"],
+        "M4": [],
+        "R2": ["test_actors_hold"],
     }
-    assert [test.name for test in rows["M1"].tests] == ["test_holds", "test_again"]
-    assert "5 rows: 1 works, 1 works in one process, 1 partly, 1 elsewhere, 1 not yet." in parity.text(
-        SOURCE, rows
-    )
 
 
 def test_a_test_of_an_unknown_row_is_an_error() -> None:
@@ -66,13 +60,15 @@ def test_a_claim_needs_a_test_that_passed(rows: dict[str, parity.Row], tmp_path:
         '<testsuite><testcase name="test_holds[a]"/><testcase name="test_holds[b]"><failure/></testcase>'
         '<testcase name="test_again"/><testcase name="test_actors_hold"/></testsuite>'
     )
-    assert parity.unproven(rows, parity.passed([results])) == ["M2 is claimed, and none of its tests passed"]
+    assert parity.unproven(rows, parity.passed([results])) == [
+        f"{key} is claimed, and none of its tests passed" for key in ("M2", "M4")
+    ]
 
 
 def test_the_table_of_this_repository_has_every_row_once() -> None:
     source = tomllib.loads(parity.SOURCE.read_text("utf-8"))
     keys = list(source["rows"])
-    assert keys == sorted(keys, key=parity.place)
+    assert keys == sorted(keys, key=lambda key: (key[0], int(key[1:])))
     numbers = [int(key[1:]) for key in keys if key.startswith("M")]
     ranges = ((1, 21), (30, 42), (50, 61), (70, 80), (90, 102), (110, 118), (120, 128), (130, 132))
     assert numbers == [number for first, last in ranges for number in range(first, last + 1)]
@@ -86,5 +82,5 @@ def test_the_table_accounts_for_every_template_of_reflow() -> None:
 
 
 @pytest.mark.slow
-def test_the_table_is_the_one_of_these_tests() -> None:
-    assert parity.main(["--check"]) == 0, "run python -m tools.parity"
+def test_every_claimed_row_has_a_test() -> None:
+    assert parity.main([]) == 0
