@@ -15,7 +15,7 @@ use crate::payload::Payload;
 use crate::rows::Events;
 use crate::taint;
 use crate::text::fitted;
-use crate::trace::{TraceContext, valid_state};
+use crate::trace_context::{TraceContext, valid_state};
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;

@@ -8,16 +8,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::origin::Origin;
+use crate::hash::{digest, mix};
+use crate::origin::{BY_DEVICE, BY_KEY, Origin, OriginId};
 use crate::payload::Payload;
-use crate::trace::TraceContext;
-
-/// Eight bytes that identify a producer, an incarnation or a route.
-pub type Tag = [u8; 8];
-
-/// The first bytes of the tag of a producer without a name. After a restart, such a producer gets another tag and
-/// cannot be recognized.
-pub const NAMELESS: [u8; 2] = [0; 2];
+pub use crate::tag::{NAMELESS, Tag};
+use crate::trace_context::{Link, SpanId, TraceContext};
 
 /// Maximum number of parent ranges. An event with more gets the taint `LINEAGE_TRUNCATED`.
 pub const PARENT_RANGES_MAX: usize = 64;
@@ -270,12 +265,72 @@ pub fn root_trace(id: &EventId) -> [u8; 16] {
 const TRACE_LANE_1: u64 = 0x9e37_79b9_7f4a_7c15;
 const TRACE_LANE_2: u64 = 0x3c6e_f372_fe94_f82a;
 
-/// One step of the splitmix64 generator with its finalizer.
-pub(crate) fn mix(lane: u64) -> u64 {
-    let z = lane.wrapping_add(TRACE_LANE_1);
-    let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+/// Return the id of the span in which an event was published or derived.
+pub fn event_span(id: &EventId) -> SpanId {
+    span_id(id, 0)
+}
+
+/// Span ids must be unique within a trace, but need not be secret.
+pub(crate) fn span_id(id: &EventId, salt: u64) -> SpanId {
+    let words = [id.producer, id.incarnation, id.route].map(u64::from_be_bytes);
+    let lane = words
+        .into_iter()
+        .chain([id.seq, salt])
+        .fold(0, |lane, word| mix(lane ^ word));
+    // W3C does not allow a span id of all zeros.
+    lane.max(1).to_be_bytes()
+}
+
+impl Link {
+    /// Refer to the span below which a graph works on an event.
+    pub(crate) fn new(trace: [u8; 16], id: &EventId, context: Option<&TraceContext>) -> Self {
+        let span = context.and_then(|context| context.span);
+        let span = span.unwrap_or_else(|| event_span(id));
+        Self { trace, span }
+    }
+
+    /// Like `new`. None if the event is not sampled.
+    pub fn of(event: &Event) -> Option<Self> {
+        (event.sampled).then(|| Self::new(event.trace(), &event.id(), event.context.as_deref()))
+    }
+}
+
+impl Origin {
+    /// Return the origin of an event for a stage.
+    #[inline]
+    pub fn of(event: &Event) -> Self {
+        if event.seq_link == 0 {
+            return event.origin.clone().in_epoch(0).named_after(event);
+        }
+        Self::of_remote(event)
+    }
+
+    /// Like `of`, for an event of another producer.
+    pub fn of_remote(event: &Event) -> Self {
+        if event.origin.is_default() {
+            return OriginId::remote(event.local_route(), event.producer, 0).into();
+        }
+        let mut origin = event.origin.in_batch().named_after(event);
+        let remote = |id: &OriginId| id.written_by(event.local_route(), event.producer);
+        origin.others = origin.others.map(|ids| ids.iter().map(remote).collect());
+        origin.id = remote(&origin.id);
+        origin
+    }
+
+    /// Apply `BY_KEY` and `BY_DEVICE`.
+    #[inline]
+    fn named_after(mut self, event: &Event) -> Self {
+        if self.has(BY_KEY | BY_DEVICE) && self.id.name == 0 {
+            let key = event.key.as_deref();
+            let name = if self.has(BY_KEY) {
+                key
+            } else {
+                crate::key::device(key)
+            };
+            self.id.name = digest(&[name.unwrap_or_default().as_bytes()]);
+        }
+        self
+    }
 }
 
 impl Deref for Event {

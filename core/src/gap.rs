@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Tag, mix};
+use crate::event::Tag;
+use crate::hash::mix;
 use crate::key::{self, FullKey};
 
 /// `Gap::since` of a gap that begins at the watermark of its writer. The first stage with watermarks replaces it.

@@ -11,6 +11,8 @@
 
 use std::sync::Arc;
 
+use crate::text::fitted;
+
 /// A full key. None stands for an event that has neither part.
 pub type FullKey = Option<Arc<str>>;
 
@@ -103,4 +105,26 @@ pub fn describe(full: &str) -> String {
         (Some(device), None) => format!("device {device:?}"),
         (None, key) => format!("key {:?}", key.unwrap_or_default()),
     }
+}
+
+/// Return a full key with the device that a placeholder stands for. A device that its producer has stated follows behind a
+/// `/`, unless it begins like that already. So a producer cannot pose as another, and its own devices stay apart.
+pub fn with_device(given: FullKey, device: &str) -> FullKey {
+    let (own, key) = split(given.as_deref());
+    let mut full = match own {
+        // A task sets the device before the event enters its graph.
+        Some(own) if begins_with(own, device) => return given,
+        Some(own) => format!("{SEPARATOR}{device}/{own}"),
+        None => format!("{SEPARATOR}{device}"),
+    };
+    if let Some(key) = key {
+        full.push(SEPARATOR);
+        full.push_str(key);
+    }
+    Some(fitted(&full).into())
+}
+
+fn begins_with(own: &str, device: &str) -> bool {
+    own.strip_prefix(device)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::event::{Event, EventId, Extra, Parents, Tag};
-use crate::operator::{Item, Lineage, Record};
+use crate::item::{Item, Lineage, Record};
 use crate::payload::Payload;
 use crate::value::Value;
 

@@ -7,9 +7,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
-use crate::event::{Event, NAMELESS, Tag, mix};
+use crate::hash::{digest, mix};
+use crate::tag::{NAMELESS, Tag};
 
 /// The item's time does not advance the watermark of its origin. Only progress reports do.
 pub const EXPLICIT: u16 = 1;
@@ -130,16 +130,6 @@ impl WriterId {
     pub fn hash(&self) -> u64 {
         digest(&[&self.route, &self.producer, &self.source.to_be_bytes()])
     }
-}
-
-/// Return a name that is never 0. Nobody can choose the parts so that it equals the name of other parts.
-pub fn digest(parts: &[&[u8]]) -> u64 {
-    let mut hash = Sha256::new();
-    for part in parts {
-        hash.update(part);
-    }
-    let first = hash.finalize().first_chunk().copied();
-    u64::from_be_bytes(first.unwrap_or_default()).max(1)
 }
 
 impl OriginId {
@@ -285,42 +275,6 @@ impl Origin {
     #[must_use]
     pub fn in_epoch(self, epoch: u16) -> Self {
         Self { epoch, ..self }
-    }
-
-    /// Return the origin of an event for a stage.
-    #[inline]
-    pub fn of(event: &Event) -> Self {
-        if event.seq_link == 0 {
-            return event.origin.clone().in_epoch(0).named_after(event);
-        }
-        Self::of_remote(event)
-    }
-
-    /// Like `of`, for an event of another producer.
-    pub fn of_remote(event: &Event) -> Self {
-        if event.origin.is_default() {
-            return OriginId::remote(event.local_route(), event.producer, 0).into();
-        }
-        let mut origin = event.origin.in_batch().named_after(event);
-        let remote = |id: &OriginId| id.written_by(event.local_route(), event.producer);
-        origin.others = origin.others.map(|ids| ids.iter().map(remote).collect());
-        origin.id = remote(&origin.id);
-        origin
-    }
-
-    /// Apply `BY_KEY` and `BY_DEVICE`.
-    #[inline]
-    fn named_after(mut self, event: &Event) -> Self {
-        if self.has(BY_KEY | BY_DEVICE) && self.id.name == 0 {
-            let key = event.key.as_deref();
-            let name = if self.has(BY_KEY) {
-                key
-            } else {
-                crate::key::device(key)
-            };
-            self.id.name = digest(&[name.unwrap_or_default().as_bytes()]);
-        }
-        self
     }
 
     /// Return the form that a batch contains.

@@ -176,7 +176,7 @@ impl News {
 
     /// Confine its keys to a device.
     pub fn set_device(&mut self, device: &str) {
-        let confined = |key| crate::engine::with_device(key, device);
+        let confined = |key| key::with_device(key, device);
         let below = |own: Option<&str>| {
             let full = confined(key::join(own, None));
             key::device(full.as_deref()).unwrap_or(device).into()

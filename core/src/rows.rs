@@ -4,8 +4,26 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::event::Event;
-use crate::operator::chunk::Times;
 use crate::payload::Payload;
+
+/// The device times of rows.
+#[derive(Clone, Debug)]
+pub enum Times {
+    /// The same time for all rows, ns.
+    Same(i64),
+    /// A time for each row, ns.
+    Each(Vec<i64>),
+}
+
+impl Times {
+    /// Return the time of a row.
+    pub fn get(&self, row: usize) -> i64 {
+        match self {
+            Self::Same(time) => *time,
+            Self::Each(times) => times[row],
+        }
+    }
+}
 
 /// Consecutive events that differ only in their numbers, device times and payloads. None is sampled.
 #[derive(Debug)]

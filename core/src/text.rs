@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::origin::digest;
+use crate::hash::digest;
 
 /// Maximum length of a text in bytes.
 pub const TEXT_BYTES_MAX: usize = 4096;

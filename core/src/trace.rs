@@ -10,27 +10,21 @@
 //! - An event beyond the rate limit is no longer sampled, so that nothing refers to its missing span.
 //! - Records wait in a bounded ring. If it is full, the oldest is dropped and counted.
 
-mod context;
 mod sampler;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::event::{Event, EventId, ParentRange, Tag, mix};
-use crate::operator::Item;
+use crate::event::{Event, EventId, ParentRange, Tag, event_span, span_id};
+use crate::item::Item;
 use crate::registry::LINEAGE_TRUNCATED;
-pub use context::{ITEM_LINKS_MAX, TraceContext, valid_state};
+use crate::trace_context::{Link, SpanId, TraceContext};
 use sampler::{Pace, Sampler};
 
 /// Maximum number of records that wait for the caller.
 pub const RECORDS_MAX: usize = 8192;
 /// Maximum number of links of a span. If there are more inputs, the first and last ones are kept, and the total number.
 pub const LINKS_MAX: usize = 128;
-
-/// Eight bytes that identify a span.
-pub type SpanId = [u8; 8];
 
 /// What a span stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,15 +39,6 @@ pub enum SpanKind {
     Bridge,
     /// One stage worked on the event: it called a function, or has failed.
     Stage,
-}
-
-/// An input with another trace, or an additional input with the same trace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Link {
-    /// The trace of the input.
-    pub trace: [u8; 16],
-    /// The span of the input.
-    pub span: SpanId,
 }
 
 /// The record of one span.
@@ -105,36 +90,6 @@ pub struct SpanRecord {
 
 /// The error of a span whose stage has failed in the engine.
 const STAGE_FAILED: &str = "stage_failed";
-
-/// Return the id of the span in which an event was published or derived.
-pub fn event_span(id: &EventId) -> SpanId {
-    span_id(id, 0)
-}
-
-/// Span ids must be unique within a trace, but need not be secret.
-fn span_id(id: &EventId, salt: u64) -> SpanId {
-    let words = [id.producer, id.incarnation, id.route].map(u64::from_be_bytes);
-    let lane = words
-        .into_iter()
-        .chain([id.seq, salt])
-        .fold(0, |lane, word| mix(lane ^ word));
-    // W3C does not allow a span id of all zeros.
-    lane.max(1).to_be_bytes()
-}
-
-impl Link {
-    /// Refer to the span below which a graph works on an event.
-    pub(crate) fn new(trace: [u8; 16], id: &EventId, context: Option<&TraceContext>) -> Self {
-        let span = context.and_then(|context| context.span);
-        let span = span.unwrap_or_else(|| event_span(id));
-        Self { trace, span }
-    }
-
-    /// Like `new`. None if the event is not sampled.
-    pub fn of(event: &Event) -> Option<Self> {
-        (event.sampled).then(|| Self::new(event.trace(), &event.id(), event.context.as_deref()))
-    }
-}
 
 impl SpanRecord {
     /// Create the record of some work on an event, without an id and times.

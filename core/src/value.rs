@@ -1,5 +1,8 @@
 //! Values that operators exchange. They are decoded only when an operator needs them.
 
+pub mod object;
+pub mod translation;
+
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -7,9 +10,21 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::event::Event;
 use crate::number::Number;
-use crate::object::Object;
 use crate::payload::Payload;
-use crate::translation::translated;
+use object::Object;
+use translation::translated;
+
+/// Why an expression or a stage has no value for an item.
+pub type Fault = &'static str;
+
+/// One step of a path into a JSON document.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PathSegment {
+    /// A key of an object.
+    Name(String),
+    /// An index of an array, from 0.
+    Place(usize),
+}
 
 /// How the values of a route are encoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

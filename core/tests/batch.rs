@@ -51,7 +51,7 @@ prop_compose! {
         let extra = Extra {
             logical, epoch, qos, trace, origin, result, is_provisional,
             causality: cause.map(|seq| EventId { producer: PRODUCER, incarnation: LIFE, route: ROUTE, seq }),
-            context: meshfold_core::trace::TraceContext::of_state(state.map(Into::into)).held(),
+            context: meshfold_core::trace_context::TraceContext::of_state(state.map(Into::into)).held(),
             key, correlation, operator, labels,
             parents: parents.into_iter().map(|(tag, first, more)| ParentRange {
                 producer: tag, incarnation: tag, route: tag, first, last: first + more, step: if more > 0 && more % 3 == 0 { 3 } else { 1 },

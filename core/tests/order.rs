@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use meshfold_core::event::{Event, EventId};
-use meshfold_core::operator::{Item, Operator, Probe, build};
+use meshfold_core::item::Item;
+use meshfold_core::operator::{Operator, Probe, build};
 use meshfold_core::registry::{
     DELIVERY_DUPLICATED, ORDER_POSSIBLY_OUT_OF_ORDER, ORDER_RESEQUENCED,
 };

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use meshfold_core::engine::{Engine, Input, Outcome, TurnAction};
-use meshfold_core::event::{Event, Extra};
+use meshfold_core::event::{Event, Extra, event_span};
 use meshfold_core::format_level::FormatLevel;
-use meshfold_core::trace::{
-    LINKS_MAX, Link, Outside, RECORDS_MAX, SpanKind, SpanRecord, event_span,
-};
+use meshfold_core::trace::{LINKS_MAX, Outside, RECORDS_MAX, SpanKind, SpanRecord};
+use meshfold_core::trace_context::Link;
 
 use meshfold_core::value::{Codec, Value};
 

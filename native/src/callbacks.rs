@@ -4,7 +4,7 @@ use std::slice;
 
 use meshfold_core::engine::{Outcome, SideItem};
 use meshfold_core::event::Event;
-use meshfold_core::operator::Item;
+use meshfold_core::item::Item;
 use meshfold_core::value::{UNVALIDATED, Value};
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use meshfold_core::engine::{Input, Moment};
 use meshfold_core::event::ParentRange;
-use meshfold_core::trace::{Outside, valid_state};
+use meshfold_core::trace::Outside;
+use meshfold_core::trace_context::valid_state;
 use pyo3::exceptions::{PyOverflowError, PyTypeError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyInt, PyString};

@@ -215,7 +215,7 @@ impl Event {
     /// The W3C trace context of the event, in the format of the `traceparent` header.
     #[getter]
     fn traceparent(&self) -> String {
-        let span = meshfold_core::trace::event_span(&self.inner.id());
+        let span = meshfold_core::event::event_span(&self.inner.id());
         let (trace, span) = (
             u128::from_be_bytes(self.inner.trace()),
             u64::from_be_bytes(span),

@@ -3,9 +3,8 @@
 
 use std::sync::Arc;
 
+use meshfold_core::chunk::{Column, Packed};
 use meshfold_core::key::SEPARATOR;
-use meshfold_core::operator::Column;
-use meshfold_core::operator::chunk::Packed;
 use meshfold_core::payload::Payload;
 use meshfold_core::value::{Codec, Value};
 use pyo3::buffer::PyBuffer;

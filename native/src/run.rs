@@ -7,12 +7,12 @@
 use std::slice;
 use std::sync::atomic::Ordering;
 
+use meshfold_core::chunk::{Batch, Chunk, Column};
 use meshfold_core::engine::{
     Input, Intake, Made, Moment, Outcome, Path, RUN_MAX, RunCall, RunInput,
 };
 use meshfold_core::key::without_device;
-use meshfold_core::operator::chunk::Times;
-use meshfold_core::operator::{Batch, Chunk, Column};
+use meshfold_core::rows::Times;
 use meshfold_core::value::Value;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use meshfold_core::object::{Object, unsaved_during};
 use meshfold_core::operator::{Extent, Rewrite};
 use meshfold_core::payload::Payload;
-use meshfold_core::translation::{Target, Translation};
+use meshfold_core::value::object::{Object, unsaved_during};
+use meshfold_core::value::translation::{Target, Translation};
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use meshfold_core::engine::{Failure, SUPERVISOR};
-use meshfold_core::object::unsaved_during;
+use meshfold_core::value::object::unsaved_during;
 use pyo3::prelude::*;
 
 use crate::callbacks::Callback;

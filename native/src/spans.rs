@@ -1,7 +1,7 @@
 //! Span records of sampled events, for the thread that exports them.
 
 use meshfold_core::event::{Event, EventId};
-use meshfold_core::operator::Item;
+use meshfold_core::item::Item;
 use meshfold_core::trace::{SpanKind, SpanRecord};
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
@@ -137,7 +137,7 @@ pub(crate) fn event_span(
         route,
         seq,
     };
-    PyBytes::new(py, &meshfold_core::trace::event_span(&id))
+    PyBytes::new(py, &meshfold_core::event::event_span(&id))
 }
 
 fn row<'py>(py: Python<'py>, route: &str, r: &SpanRecord) -> PyResult<Bound<'py, PyTuple>> {

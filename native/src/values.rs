@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use meshfold_core::expr::PathSegment;
-use meshfold_core::object::{Object, View};
 use meshfold_core::payload::Payload;
 use meshfold_core::value::Value;
+use meshfold_core::value::object::{Object, View};
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyString, PyTuple};

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use super::{Failure, Reading};
 use crate::expr::meter::{Meter, count_values, scanned_bytes, size};
 use crate::expr::{Expr, Fault};
-use crate::operator::Item;
+use crate::item::Item;
 use crate::value::Value;
 
 /// Maximum size of a message.

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use crate::expr::document::{self, type_of};
 use crate::expr::{Expr, Fault, PathSegment, is_absent, truth};
-use crate::operator::Item;
+use crate::item::Item;
 use crate::payload::Payload;
 use crate::value::Value;
 pub use budget::{Budget, MESSAGE_BYTES_MAX};

@@ -1,9 +1,9 @@
 //! Decides which items and progress of a run enter a stage.
 
+use crate::chunk::{Batch, Mark};
 use crate::node::{self, Hop};
+use crate::operator::Out;
 use crate::operator::flow::Flow;
-use crate::operator::progress_tracker::Mark;
-use crate::operator::{Batch, Out};
 
 /// Return what enters a stage of the batches of a port.
 pub(super) fn admitted(

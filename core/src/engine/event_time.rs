@@ -5,12 +5,13 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::turn::{Arriving, Load, Work};
 use super::{Engine, Kind};
+use crate::chunk::{Batch, Mark};
 use crate::event::{Event, EventId};
 use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope};
+use crate::item::{Item, Position};
 use crate::node::{Hop, Sink};
-use crate::operator::progress_tracker::Mark;
 use crate::operator::watermark::{Beat, Waiting};
-use crate::operator::{Announcer, Batch, Item, Operator, Out, Position, ProducerFaults};
+use crate::operator::{Announcer, Operator, Out, ProducerFaults};
 use crate::origin::{Origin, WriterId};
 use crate::progress::{News, Progress};
 use crate::value::Value;

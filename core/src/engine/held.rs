@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::Engine;
-use crate::operator::Item;
+use crate::item::Item;
 use crate::payload::Payload;
 
 /// A result that waits to become an event.

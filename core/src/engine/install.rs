@@ -5,14 +5,14 @@ use std::sync::Arc;
 use super::turn::Arriving;
 use super::{Edge, Engine, Kind, Spent};
 use crate::counters::Ledger;
+use crate::encoding::BuildError;
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
 use crate::node::{Description, Node, Sink, Spec, Stage, StageDescription};
-use crate::operator::BuildError;
 use crate::operator::saved::{load_layers, save_layer};
 use crate::operator::{Extent, Rewrite, Table};
 use crate::registry::DropReason;
-use crate::translation::Translation;
+use crate::value::translation::Translation;
 
 /// Why a node was not installed. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]

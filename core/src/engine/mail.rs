@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Engine, Kind, TurnAction};
 use crate::event::Event;
+use crate::item::Item;
 use crate::mailbox::Mailbox;
-use crate::operator::Item;
 use crate::value::Value;
 
 /// The name of the group member that stands for a connected route.

@@ -6,7 +6,7 @@ use super::{Engine, Input, Moment};
 use crate::batch::TEXTS_MAX;
 use crate::event::{Event, EventId, Extra, ParentRange, Parents, add_parent, root_trace};
 use crate::inheritance::Inherited;
-use crate::operator::Item;
+use crate::item::Item;
 use crate::origin::{BY_DEVICE, Origin};
 use crate::payload::Payload;
 use crate::registry::LINEAGE_TRUNCATED;

@@ -7,10 +7,9 @@ use std::sync::Arc;
 
 use super::{Engine, Kind};
 use crate::event::Event;
-use crate::key::{self, FullKey, SEPARATOR};
+use crate::key::{SEPARATOR, with_device};
 use crate::origin::OriginId;
 use crate::progress::Progress;
-use crate::text::fitted;
 
 /// The label of the edge from a route to one with placeholders.
 const LABEL: &str = "placeholder";
@@ -62,28 +61,6 @@ pub fn set_device(event: &mut Event, device: &str) {
     if key != event.key {
         event.extra_mut().key = key;
     }
-}
-
-/// Return a full key with such a device. A device that its producer has stated follows behind a `/`, unless it begins like
-/// that already. So a producer cannot pose as another, and its own devices stay apart.
-pub fn with_device(given: FullKey, device: &str) -> FullKey {
-    let (own, key) = key::split(given.as_deref());
-    let mut full = match own {
-        // A task sets the device before the event enters its graph.
-        Some(own) if begins_with(own, device) => return given,
-        Some(own) => format!("{SEPARATOR}{device}/{own}"),
-        None => format!("{SEPARATOR}{device}"),
-    };
-    if let Some(key) = key {
-        full.push(SEPARATOR);
-        full.push_str(key);
-    }
-    Some(fitted(&full).into())
-}
-
-fn begins_with(own: &str, device: &str) -> bool {
-    own.strip_prefix(device)
-        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Return the name of the site in the text of a route. None for a route of this site.

@@ -10,11 +10,12 @@ use super::path::{Intake, Path};
 use super::vectorized::{Execution, Load};
 use super::{Engine, Receipt};
 use crate::batch;
+use crate::chunk::{Chunk, Column, Landing, Packed};
 use crate::event::{Event, EventId, Tag};
 use crate::inlet::Track;
-use crate::operator::chunk::{Landing, Packed, Times};
-use crate::operator::{Chunk, Column, Item};
+use crate::item::Item;
 use crate::payload::Payload;
+use crate::rows::Times;
 use crate::taint;
 use crate::value::{Codec, Value};
 

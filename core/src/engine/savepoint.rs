@@ -14,9 +14,10 @@ use super::blame::AT_END;
 use super::held::Held;
 use super::{Engine, Kind};
 use crate::counters::Ledger;
+use crate::encoding::BuildError;
 use crate::event::Event;
+use crate::operator::ResultOf;
 use crate::operator::progress_tracker::ProgressTracker;
-use crate::operator::{BuildError, ResultOf};
 use crate::registry::DROP_REASONS;
 
 /// The id by which `TurnAction::Ready` says that something has changed outside of a step. No edge or node has it.

@@ -4,7 +4,7 @@
 //! as it does for the main output.
 
 use super::{Engine, Outcome};
-use crate::operator::Item;
+use crate::item::Item;
 
 /// An item of a side output that waits for the caller to encode it.
 #[derive(Debug)]

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::{Engine, Input};
 use crate::event::Event;
-use crate::operator::Item;
-use crate::trace::{Link, SpanRecord, TraceContext};
+use crate::item::Item;
+use crate::trace::SpanRecord;
+use crate::trace_context::{Link, TraceContext};
 
 impl Engine {
     /// Start the span of a sampled event.

@@ -4,7 +4,7 @@ use super::Engine;
 use crate::node::Node;
 use crate::operator::Operator;
 use crate::operator::inbox::Verdict;
-use crate::template::Runner;
+use crate::operator::template::Runner;
 
 impl Node {
     /// Return the template of the node, with its stage.

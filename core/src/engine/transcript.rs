@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::Engine;
 use crate::batch;
-use crate::event::{Event, mix};
+use crate::event::Event;
 use crate::format_level::FormatLevel;
+use crate::hash::mix;
 
 /// The running hash over the encoded envelopes and payloads of all events, in the order they were stored. It has two
 /// lanes.

@@ -12,11 +12,11 @@ use super::blame::about_result;
 use super::newest::last_of_keys;
 use super::turn::enter_remote;
 use super::{Engine, Kind, Outcome, TurnAction};
+use crate::chunk::{Batch, Chunk, Column, Landing, Mark};
 use crate::event::Event;
+use crate::item::Item;
 use crate::node::{self, Sink};
-use crate::operator::chunk::Landing;
-use crate::operator::progress_tracker::Mark;
-use crate::operator::{Batch, Chunk, Column, Emitted, Item, MAIN, Ran};
+use crate::operator::{Emitted, MAIN, Ran};
 use crate::value::Value;
 
 /// Events, each with the index of the value in the run that caused it.

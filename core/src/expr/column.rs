@@ -1,7 +1,7 @@
 //! Evaluates expressions for many items at once. If the values are not all floats, single items are evaluated instead.
 
 use super::{Expr, Op, PathSegment};
-use crate::operator::chunk::{Chunk, Column};
+use crate::chunk::{Chunk, Column};
 use crate::value::Value;
 
 /// A float for each row of a chunk.

@@ -2,7 +2,7 @@
 
 use super::document::json_of;
 use super::{Expr, Fault, PathSegment};
-use crate::operator::Item;
+use crate::item::Item;
 use crate::value::Value;
 
 /// The size of a value that is neither text nor bytes.

@@ -22,10 +22,12 @@ use std::sync::Arc;
 
 use serde_json::Value as Config;
 
+use crate::encoding::BuildError;
+use crate::item::Item;
 use crate::key;
 use crate::number::Number;
-use crate::operator::{BuildError, Item};
 use crate::value::Value;
+pub use crate::value::{Fault, PathSegment};
 pub use functions::{Cost, Function};
 pub(crate) use functions::{bytes, text};
 use meter::{Meter, Unlimited};
@@ -35,9 +37,6 @@ pub use parsers::Parser;
 
 /// Maximum depth of nested expressions.
 const DEPTH_MAX: usize = 64;
-
-/// Why an expression has no value for an item.
-pub type Fault = &'static str;
 
 /// The fault of a path that leads nowhere. `exists` and some templates handle it.
 pub(crate) const MISSING: Fault = "the field or item is missing";
@@ -117,15 +116,6 @@ impl<'de> serde::Deserialize<'de> for Expr {
     }
 }
 
-/// One step of a path into a JSON document.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum PathSegment {
-    /// A key of an object.
-    Name(String),
-    /// An index of an array, from 0.
-    Place(usize),
-}
-
 impl Expr {
     /// Compile the JSON form: a literal, `{"value": true}`, `{"field": [...]}`, `{"key": true}`, `{"device": true}`,
     /// `{"time": true}`, `{"labels": true}`, `{"op": "+", "args": [...]}`, or `{"float": "inf"}` and `{"bytes": [0]}` for
@@ -165,7 +155,7 @@ impl Expr {
                 return float.or_else(|_| wrong(&format!("the float {text}")));
             }
             Some(("bytes", list)) => {
-                let bytes: Vec<u8> = crate::operator::config(list)?;
+                let bytes: Vec<u8> = crate::encoding::config(list)?;
                 return Ok(Self::Literal(Value::Bytes(bytes.into())));
             }
             Some(("field", Config::Array(path))) if !path.is_empty() => {

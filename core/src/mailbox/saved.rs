@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use super::group::Group;
 use super::{Delivery, Entry, GROUPS_MAX, Mailbox};
+use crate::encoding::{BuildError, load, save};
 use crate::event::Event;
-use crate::operator::{BuildError, load, save};
 
 /// Number of consecutive arrivals in a block.
 const BLOCK_ENTRIES: u64 = 64;

@@ -6,7 +6,8 @@ use super::watermark::{self, Beat, Clock, PASS_STEP_MAX, TimeSettings, WAIT_MAX,
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
 use crate::gap::{Gap, Scope};
-use crate::origin::{Origin, OriginId, digest};
+use crate::hash::digest;
+use crate::origin::{Origin, OriginId};
 use crate::progress::{News, Progress};
 use crate::registry::STATE_PARTIAL;
 

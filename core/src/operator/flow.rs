@@ -4,8 +4,9 @@ use serde_json::Value as Config;
 
 use super::{Out, Record};
 use crate::gap::{Cause, Gap, Scope};
+use crate::hash::digest;
 use crate::key;
-use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, WriterId, digest};
+use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, WriterId};
 use crate::outage::Outage;
 use crate::progress::News;
 

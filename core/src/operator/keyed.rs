@@ -18,7 +18,8 @@ use self::changes::{Change, Changes, Round};
 use self::shares::Shares;
 pub(super) use self::undo::Undone;
 use self::undo::{Logged, LostLogged, Undo};
-use crate::event::{Tag, mix};
+use crate::event::Tag;
+use crate::hash::mix;
 use crate::key;
 use crate::registry::{DELIVERY_DROPPED, STATE_PARTIAL};
 

@@ -7,12 +7,14 @@
 
 use std::sync::Arc;
 
-use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
+use crate::chunk::{Chunk, Column};
+use crate::encoding::{BuildError, config, load, load_extended, save, save_extended, saved_size};
 use crate::event::{EventId, Tag};
 use crate::format_level::FormatLevel;
 use crate::gap::{Cause, Gap};
+use crate::item::{Item, Position, Record};
 use crate::origin::WriterId;
 use crate::progress::{News, Progress};
 use crate::registry::DropReason;
@@ -21,7 +23,6 @@ mod ahead;
 mod announcer;
 mod await_ack;
 mod capacitor;
-pub mod chunk;
 mod compute;
 mod connection;
 mod distinct;
@@ -40,7 +41,6 @@ pub mod inbox;
 pub(crate) mod input_gaps;
 pub mod inputs;
 mod interval;
-pub mod item;
 mod join;
 mod keyed;
 mod literal;
@@ -66,6 +66,7 @@ mod state_gaps;
 mod stored_versions;
 mod switch;
 mod take;
+pub(crate) mod template;
 pub mod tick;
 mod trail;
 mod union;
@@ -77,10 +78,8 @@ pub mod watermark;
 mod window;
 
 pub use announcer::Announcer;
-pub use chunk::{Batch, Chunk, Column, Ran};
 pub use fold::{Aggregate, Fold};
 pub use gaps::ROUTE_WRITERS;
-pub use item::{Item, Lineage, Position, Record};
 pub use partition::partition_of;
 pub use probe::Probe;
 pub use producers::{ProducerFault, ProducerFaults};
@@ -88,10 +87,6 @@ pub use saved::{Extent, Rewrite, Table};
 pub(crate) use scatter::NUMBERED;
 pub use state_gaps::StateGaps;
 pub use trail::Trail;
-
-/// The configuration or the saved state of an operator is invalid. The message names the field.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BuildError(pub String);
 
 /// What the later stages need of an operator.
 #[derive(Clone, Copy, Debug)]
@@ -111,6 +106,19 @@ pub enum Emitted {
     Item(usize, Item),
     /// Progress for the later stages.
     Progress(Progress),
+}
+
+/// What an operator did with a chunk.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a few for each run")]
+pub enum Ran {
+    /// It processed the whole chunk.
+    Done(Chunk),
+    /// It processed a part. These are the results, each with the index of the value that caused it, and the
+    /// rest of the chunk.
+    Items(Vec<(u32, Emitted)>, Option<Chunk>),
+    /// It processed nothing. Pass this many rows as single items, then the rest of the chunk again.
+    Alone(usize, Chunk),
 }
 
 /// A stage that runs in the engine.
@@ -260,7 +268,7 @@ pub trait Operator: Send {
     }
 
     /// The operator as a native template, if it is one.
-    fn template(&mut self) -> Option<&mut crate::template::Runner> {
+    fn template(&mut self) -> Option<&mut template::Runner> {
         None
     }
 
@@ -577,59 +585,6 @@ impl Out {
     }
 }
 
-/// Read the configuration of an operator. The error for an unknown or missing field names it.
-pub fn config<T: DeserializeOwned>(config: &Config) -> Result<T, BuildError> {
-    let empty = Config::Object(serde_json::Map::new());
-    let config = if config.is_null() { &empty } else { config };
-    T::deserialize(config).map_err(|error| BuildError(error.to_string()))
-}
-
-/// Encode a state.
-pub fn save<T: serde::Serialize>(state: &T) -> Result<Vec<u8>, BuildError> {
-    postcard::to_vec(state)
-        .map_err(|_| BuildError("its state has objects that cannot be saved".into()))
-}
-
-/// Return the length of what `save` would return.
-pub fn saved_size<T: serde::Serialize>(state: &T) -> Result<usize, BuildError> {
-    postcard::serialized_size(state)
-        .map_err(|_| BuildError("its state has objects that cannot be saved".into()))
-}
-
-/// Like `save`, into a buffer of that length.
-pub fn save_into<T: serde::Serialize>(state: &T, buffer: &mut [u8]) -> Result<(), BuildError> {
-    let written = postcard::to_slice(state, buffer).map_err(|error| BuildError(error.to_string()));
-    written.map(|_| ())
-}
-
-/// Encode a state, and behind it an extension if there is one.
-pub fn save_extended<T: serde::Serialize, E: serde::Serialize>(
-    state: &T,
-    extension: Option<&E>,
-) -> Result<Vec<u8>, BuildError> {
-    match extension {
-        Some(extension) => save(&(state, extension)),
-        None => save(state),
-    }
-}
-
-/// Decode what `save_extended` has returned.
-pub fn load_extended<T: DeserializeOwned, E: DeserializeOwned>(
-    bytes: &[u8],
-) -> Result<(T, Option<E>), BuildError> {
-    let (state, rest) = postcard::take_from_bytes(bytes).map_err(|error| invalid_state(&error))?;
-    Ok((state, (!rest.is_empty()).then(|| load(rest)).transpose()?))
-}
-
-/// Decode a state.
-pub fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BuildError> {
-    postcard::from_bytes(bytes).map_err(|error| invalid_state(&error))
-}
-
-fn invalid_state(error: &impl std::fmt::Display) -> BuildError {
-    BuildError(format!("the saved state is not valid: {error}"))
-}
-
 /// Create the operator of a kind. `null` stands for an empty configuration.
 pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     match kind {
@@ -649,7 +604,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "shadow" => shadow::build(with),
         "switch" => switch::build(with),
         "take" => take::take(with),
-        "template" => crate::template::build(with),
+        "template" => template::build(with),
         "tick" => tick::build(with),
         "watchdog" => watchdog::build(with),
         "carry" => Ok(user_state::carry()),

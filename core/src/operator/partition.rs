@@ -9,8 +9,8 @@ use serde_json::Value as Config;
 
 use super::compute::Keys;
 use super::{BuildError, Item, Operator, Out, config, load, save};
-use crate::event::mix;
 use crate::format_level::FormatLevel;
+use crate::hash::mix;
 
 /// Number of keys with counts. Beyond that, the rarest key is replaced, so frequent keys stay.
 const HOT_KEYS: usize = 64;

@@ -3,20 +3,13 @@
 //! Without this, a window behind a filter would stay open until the next item that passes.
 
 use super::watermark::Beat;
-use super::{Batch, Chunk, Record};
+use crate::chunk::{Batch, Chunk, Mark};
+use crate::item::Record;
 use crate::origin::{AHEAD, BOUNDED, EXPLICIT, NONE, Origin, OriginId};
 use crate::progress::Progress;
 
 /// A chunk with more marks than one in so many rows is processed as single items.
 const ROWS_FOR_MARK: usize = 16;
-
-/// Progress among the batches of a run.
-#[derive(Clone, Debug)]
-pub struct Mark {
-    /// The index of the value in the run that caused it.
-    pub(crate) row: u32,
-    pub(crate) progress: Progress,
-}
 
 /// Watches the items that enter a stage.
 pub(crate) struct ProgressTracker {

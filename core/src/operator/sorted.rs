@@ -269,7 +269,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::mix;
+    use crate::hash::mix;
 
     fn content(table: &Sorted<u64, u64>) -> BTreeMap<u64, u64> {
         table.range(..).map(|(key, value)| (key, *value)).collect()

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::chunk::Parents;
 use super::{Chunk, Item};
+use crate::chunk::Parents;
 use crate::event::{EventId, ParentRange, add_spaced_range, root_trace};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
-use crate::trace::{ITEM_LINKS_MAX, Link, TraceContext};
+use crate::trace_context::{ITEM_LINKS_MAX, Link, TraceContext};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Crumb {

@@ -8,7 +8,7 @@
 //! After a burst and a pause, either a few events or the next burst may follow. A small first block samples all of the
 //! former, and the second block is as large as the last burst.
 
-use crate::event::mix;
+use crate::hash::mix;
 
 const SECOND_NS: i64 = 1_000_000_000;
 

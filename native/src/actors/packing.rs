@@ -1,6 +1,6 @@
 //! Writes ticks and results into a buffer of Python, and reads them from one. So each large value is copied once.
 
-use meshfold_core::operator::{load, save_into, saved_size};
+use meshfold_core::encoding::{load, save_into, saved_size};
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

@@ -28,7 +28,7 @@ _STATELESS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A behavior of the engine (`core/src/template`) with its settings.
+    """A behavior of the engine (`core/src/operator/template`) with its settings.
 
     :param settings: plain data and expressions
     :param inputs: the type of each input, if the parameters change those of the catalog

@@ -1,8 +1,8 @@
 """Views, which expose parts of a function's result to later expressions.
 
 The engine cannot inspect a Python object, so the required parts are extracted when the function returns
-(`core/src/object.rs`). The result's type is known only at that point, so an unsupported operation fails that
-event.
+(`core/src/value/object.rs`). The result's type is known only at that point, so an unsupported operation fails
+that event.
 """
 
 import dataclasses

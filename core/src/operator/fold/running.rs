@@ -9,7 +9,7 @@ use super::parts::{Part, Pick, Spread, Total};
 use super::{Aggregate, Numbers, What};
 use crate::expr::Fault;
 use crate::number::Number;
-use crate::operator::chunk::Times;
+use crate::rows::Times;
 use crate::value::Value;
 
 /// The result of at least one number.

@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Entry, Key, Keyed, Lost, NONE};
 use crate::format_level::FormatLevel;
-use crate::operator::{BuildError, Extent, Rewrite, Table};
-use crate::operator::{load_extended, save, save_extended, saved_size};
+use crate::operator::{
+    BuildError, Extent, Rewrite, Table, load_extended, save, save_extended, saved_size,
+};
 
 /// What has happened to an entry since its table was settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -274,7 +275,7 @@ impl<S: Clone + Serialize + DeserializeOwned> Table for Keyed<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::mix;
+    use crate::hash::mix;
 
     type Content = (Vec<(Key, u64, u64)>, u64);
 

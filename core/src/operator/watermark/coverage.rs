@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use super::writers::Writer;
 use super::{Arrival, NOTHING, UNKNOWN, Watermarks};
-use crate::event::mix;
 use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope, TIMES};
+use crate::hash::mix;
 use crate::operator::gaps::Source;
 use crate::operator::keyed::Key;
 use crate::operator::{Item, Out};

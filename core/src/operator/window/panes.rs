@@ -21,9 +21,10 @@ use self::pause::{Deferred, Input, Pause, without_pause};
 use super::content::{Before, Content};
 use super::slice::{Fit, Pane, Place, Shape, Slices};
 use super::summary::Summary;
+use crate::chunk::Chunk;
 use crate::format_level::FormatLevel;
 use crate::gap::Cause;
-use crate::operator::chunk::{Chunk, Ran};
+use crate::hash::digest;
 use crate::operator::keyed::{Key, Keyed, Undone};
 use crate::operator::outages::Outages;
 use crate::operator::producers::{Usage, party_of};
@@ -31,8 +32,10 @@ use crate::operator::sorted::Sorted;
 use crate::operator::watermark::{
     self, Arrival, Beat, Clock, NOTHING, Results, UNKNOWN, Waiting, Watermarks,
 };
-use crate::operator::{BuildError, Item, Lead, Operator, Out, Table, load_extended, save_extended};
-use crate::origin::{Origin, SHARED, digest};
+use crate::operator::{
+    BuildError, Item, Lead, Operator, Out, Ran, Table, load_extended, save_extended,
+};
+use crate::origin::{Origin, SHARED};
 use crate::progress::{News, Progress};
 use crate::registry::{DropReason, STATE_EARLY};
 use crate::value::Value;

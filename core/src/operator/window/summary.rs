@@ -11,9 +11,9 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::content::{Before, Content, Partials};
+use crate::chunk::Parents;
 use crate::event::{EventId, PARENT_RANGES_MAX, ParentRange, add_spaced_range};
 use crate::expr::Fault;
-use crate::operator::chunk::Parents;
 use crate::operator::fold::Numbers;
 use crate::operator::producers::{Usage, party_of};
 use crate::operator::{Chunk, Item};

@@ -1,14 +1,15 @@
 //! Adds a run of items to windows on event time.
 
 use super::{Shape, Windowed, without_pause};
-use crate::operator::chunk::{Chunk, Ran, Steps, Times, first_from};
+use crate::chunk::{Chunk, Steps, first_from};
 use crate::operator::producers::party_of;
 use crate::operator::watermark::{Arrival, UNKNOWN};
 use crate::operator::window::frame::Frame;
 use crate::operator::window::slice::Slice;
 use crate::operator::window::summary::Summary;
-use crate::operator::{Emitted, Out};
+use crate::operator::{Emitted, Out, Ran};
 use crate::origin::Origin;
+use crate::rows::Times;
 use crate::value::Value;
 
 /// Minimum number of sorted rows to add at once. Fewer rows are added one by one.

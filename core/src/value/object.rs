@@ -14,9 +14,8 @@ use std::sync::{Arc, OnceLock};
 use serde::ser::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::expr::PathSegment;
+use super::{PathSegment, Value};
 use crate::payload::Payload;
-use crate::value::Value;
 
 /// Parts of an object by their paths. The empty path is the whole.
 pub type View = Vec<(Vec<PathSegment>, Value)>;

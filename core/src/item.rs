@@ -6,16 +6,16 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Event, EventId, ParentRange, add_range, root_trace};
-use crate::expr::Fault;
 use crate::gap::{Cause, Gap};
+use crate::hash::digest;
 use crate::key;
-use crate::origin::{Origin, WriterId, digest};
+use crate::origin::{Origin, WriterId};
 use crate::progress::{News, Progress};
 use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
 use crate::text::TEXT_BYTES_MAX;
-use crate::trace::{Link, TraceContext};
-use crate::value::Value;
+use crate::trace_context::{Link, TraceContext};
+use crate::value::{Fault, Value};
 
 /// One record on its way through a node. It is a pointer, because items are moved between stages often.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -185,7 +185,7 @@ impl Item {
 
     /// Return the full key that `key_by` gives this item for a value. None is the absence of a key. It has the item's
     /// device only with `per_device`.
-    pub(super) fn regrouped(&self, by: &Value, per_device: bool) -> Result<key::FullKey, Fault> {
+    pub(crate) fn regrouped(&self, by: &Value, per_device: bool) -> Result<key::FullKey, Fault> {
         let key = by.key();
         if key.is_none() && !matches!(by, Value::None) {
             return Err("the partition key is not a text, int, float or bool");
@@ -270,7 +270,7 @@ impl Item {
     }
 
     /// Like `also`, but without the parents.
-    pub(super) fn inherit(&mut self, other: &Self) {
+    pub(crate) fn inherit(&mut self, other: &Self) {
         if self.lineage.sampled || other.lineage.sampled || other.lineage.context.is_some() {
             self.link_to(other);
         }

@@ -6,14 +6,14 @@
 
 use std::sync::Arc;
 
-use super::progress_tracker::Mark;
-use super::{Emitted, Item, Lineage, Record};
 use crate::batch::TEXTS_MAX;
 use crate::event::{self, Event, EventId, Extra, ParentRange, add_range, root_trace};
+use crate::item::{Item, Lineage, Record};
 use crate::origin::OriginId;
 use crate::payload::Payload;
+use crate::progress::Progress;
 use crate::registry::LINEAGE_TRUNCATED;
-use crate::rows::Table;
+use crate::rows::{Table, Times};
 use crate::taint;
 use crate::value::{Codec, Value};
 
@@ -198,25 +198,6 @@ fn pick<T: Clone>(from: &[T], picks: &[u32]) -> Vec<T> {
         .collect()
 }
 
-/// The device times of a chunk.
-#[derive(Clone, Debug)]
-pub enum Times {
-    /// The same time for all rows, ns.
-    Same(i64),
-    /// A time for each row, ns.
-    Each(Vec<i64>),
-}
-
-impl Times {
-    /// Return the time of a row.
-    pub fn get(&self, row: usize) -> i64 {
-        match self {
-            Self::Same(time) => *time,
-            Self::Each(times) => times[row],
-        }
-    }
-}
-
 /// Offsets from a first number: one for each row. None stands for 0, 1, 2 and so on.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Steps(Option<Arc<[u32]>>);
@@ -315,6 +296,14 @@ pub struct Chunk {
     pub(crate) common: Item,
 }
 
+/// Progress among the batches of a run.
+#[derive(Clone, Debug)]
+pub struct Mark {
+    /// The index of the value in the run that caused it.
+    pub(crate) row: u32,
+    pub(crate) progress: Progress,
+}
+
 /// A part of a run: columns, or single items with the index of the value in the run that caused each.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "a few for each run")]
@@ -325,19 +314,6 @@ pub enum Batch {
     Items(Vec<(u32, Item)>),
     /// No items, but the progress of an origin. It keeps its place among the batches.
     Mark(Mark),
-}
-
-/// What an operator did with a chunk.
-#[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "a few for each run")]
-pub enum Ran {
-    /// It processed the whole chunk.
-    Done(Chunk),
-    /// It processed a part. These are the results, each with the index of the value that caused it, and the
-    /// rest of the chunk.
-    Items(Vec<(u32, Emitted)>, Option<Chunk>),
-    /// It processed nothing. Pass this many rows as single items, then the rest of the chunk again.
-    Alone(usize, Chunk),
 }
 
 impl Batch {

@@ -4,12 +4,22 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Link, SpanId};
-
 /// Maximum number of sampled inputs that an item refers to. The first and the last ones are kept.
 pub const ITEM_LINKS_MAX: usize = 32;
 /// Maximum length of a `tracestate`. W3C Trace Context asks to propagate at least this much.
 const STATE_BYTES_MAX: usize = 512;
+
+/// Eight bytes that identify a span.
+pub type SpanId = [u8; 8];
+
+/// An input with another trace, or an additional input with the same trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    /// The trace of the input.
+    pub trace: [u8; 16],
+    /// The span of the input.
+    pub span: SpanId,
+}
 
 /// It exists only with a `tracestate`, a sampled cause or a window. A batch contains only `state` and `window`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
