@@ -144,6 +144,7 @@ lint: $(UV)
 	cargo fmt --all --check
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/python -m tools.engine_layers
 	$(BIN)/python -m tools.registry --check
 	$(BIN)/python -m tools.examples --check
 
