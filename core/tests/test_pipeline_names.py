@@ -66,9 +66,9 @@ def test_a_stage_has_the_name_and_the_shape_under_which_its_state_was_saved(
 @pytest.mark.parametrize(
     ("guess", "successor"),
     [
-        ("window", "tumbling_window"),
-        ("window", "sliding_count_window"),
-        ("silent_for", "silent_after"),
+        ("windowed_by", "tumbling_window"),
+        ("rolling", "sliding_count_window"),
+        ("timeout", "silent_after"),
         ("groupby", "key_by"),
         ("to_topic", "into"),
         ("merge", "union"),
@@ -83,13 +83,9 @@ def test_a_wrong_method_names_the_right_one(guess: str, successor: str) -> None:
 @pytest.mark.parametrize(
     ("method", "argument", "guess", "successor"),
     [
-        (Pipeline[float].tumbling_window, "1s", "partition_by", "`key_by` in front"),
-        (Pipeline[float].sliding_count_window, 3, "partition_by", "`key_by` in front"),
-        (Pipeline[float].lookup_join, LIMIT, "partition_by", "`key_by`"),
-        (Pipeline[float].into, LIMIT, "by", "`key_by`"),
-        (Pipeline[float].into, LIMIT, "by_version", "`key_version`"),
-        (mf.Node.on, LIMIT, "by", "`key_by`"),
-        (mf.Node.pipeline, "sums", "by_version", "`key_version`"),
+        (Pipeline[float].tumbling_window, "1s", "key_by", "`key_by` in front"),
+        (Pipeline[float].sliding_count_window, 3, "key", "`key_by` in front"),
+        (Pipeline[float].lookup_join, LIMIT, "on", "`key_by`"),
     ],
 )
 def test_a_wrong_keyword_names_the_right_one(

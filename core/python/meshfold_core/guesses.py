@@ -1,11 +1,10 @@
-"""Errors for names that do not exist, but that a user of an earlier release or of another library may try."""
+"""Errors for names that do not exist, but that a user of another library may try."""
 
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NoReturn, cast
 
 __all__ = (
-    "KEYS_OF_CONSUMERS",
     "KEYS_OF_JOINS",
     "KEYS_OF_WINDOWS",
     "explain_guesses",
@@ -14,13 +13,9 @@ __all__ = (
 )
 
 
-KEYS_OF_CONSUMERS: Final[dict[str, str]] = {
-    **dict.fromkeys(("by", "partition_by"), "use `key_by`"),
-    "by_version": "use `key_version`",
-}
-KEYS_OF_JOINS: Final[dict[str, str]] = dict.fromkeys(("partition_by", "by", "on", "key"), "use `key_by`")
+KEYS_OF_JOINS: Final[dict[str, str]] = dict.fromkeys(("on", "key"), "use `key_by`")
 KEYS_OF_WINDOWS: Final[dict[str, str]] = dict.fromkeys(
-    ("partition_by", "key_by", "by", "key"), "call `key_by` in front of the window"
+    ("key_by", "key"), "call `key_by` in front of the window"
 )
 
 

@@ -142,11 +142,3 @@ async def test_an_invalid_argument_publishes_nothing(simulated_mesh: SimulatedMe
         with pytest.raises((EncodeError, WiringError), match=message):
             await depot.publish_many(STORED, values, **options)
     assert depot.bridge.graph.flow.published(STORED) == 0
-
-
-async def test_a_name_that_has_moved_says_where(simulated_mesh: SimulatedMesh) -> None:
-    depot = await simulated_mesh.start("depot")
-    for name in ("graph", "share", "read", "append", "store_payload"):
-        assert hasattr(depot.bridge, name)
-        with pytest.raises(AttributeError, match=f"node.bridge.{name}"):
-            getattr(depot, name)

@@ -19,7 +19,7 @@ CREW = mf.route("engine/crew/names", str, retention="30d")
 
 def test_a_program_cannot_make_a_route_shreddable() -> None:
     options: dict[str, Any] = {"shreddable": True}
-    with pytest.raises(TypeError, match=r"\[shreddable\] of rules.toml"):
+    with pytest.raises(TypeError, match="shreddable"):
         mf.route("engine/fuel/used", int, **options)
 
 

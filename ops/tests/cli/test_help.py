@@ -44,11 +44,9 @@ def test_a_command_is_built_without_the_others() -> None:
     ("guess", "advice"),
     [
         ("apply rules.toml", "`meshfold rules apply`"),
-        ("doctor", "`meshfold status --checks`"),
+        ("route tail", "`meshfold route watch`"),
         ("backup copy", "`meshfold store backup` or `meshfold voter backup`"),
         ("route list", "`meshfold route ls`"),
-        ("consumer reset totals", "`meshfold consumer rewind`"),
-        ("node run --dir=state", "--state-dir"),
         ("consumer status totals", "`meshfold consumer show`"),
         ("status totals", "`meshfold consumer show`"),
         ("lineage abc", "`meshfold why`"),

@@ -327,7 +327,6 @@ def route(
     {
         **dict.fromkeys(("key", "key_by"), "pass `key` to `publish`, or `keys` to `publish_many`"),
         **dict.fromkeys(("time", "timestamp"), "pass `time` to `publish`, or `times` to `publish_many`"),
-        "shreddable": "list the route in the table [shreddable] of rules.toml",
     }
 )
 def route(  # pyright: ignore[reportInconsistentOverload]

@@ -14,11 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Unpack, cast, overload
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, event_ns, positive_ns
 from meshfold_core.errors import WiringError
-from meshfold_core.guesses import (
-    KEYS_OF_CONSUMERS,
-    explain_guesses,
-    explain_keywords,
-)
+from meshfold_core.guesses import explain_guesses
 from meshfold_core.model.arguments import check_choice
 from meshfold_core.model.position import ParsedPosition, Position, parse_position
 from meshfold_core.model.route import Route, require_same_schema
@@ -58,7 +54,7 @@ _WINDOWS: Final = (
     " `session_window(gap)` or `sliding_count_window(size)`"
 )
 _ADVICE: Final = {
-    **dict.fromkeys(("window", "windowed_by", "tumbling", "hopping", "time_window"), _WINDOWS),
+    **dict.fromkeys(("windowed_by", "tumbling", "hopping", "time_window"), _WINDOWS),
     **dict.fromkeys(("count_window", "tumbling_count_window", "hopping_count_window"), _WINDOWS),
     **dict.fromkeys(
         ("rolling", "sliding_window"), "use `sliding_count_window(size)` or `hopping_window(width, slide)`"
@@ -69,8 +65,8 @@ _ADVICE: Final = {
         "pass an aggregate to a window or to `scan`, as in `tumbling_window('1m', aggregate=mf.mean())`",
     ),
     **dict.fromkeys(("final", "current"), "use `results`, or `into` to publish every update"),
-    **dict.fromkeys(("group_by", "groupby", "partition_by"), "use `key_by`"),
-    **dict.fromkeys(("silent_for", "watchdog", "timeout"), "use `silent_after`"),
+    **dict.fromkeys(("group_by", "groupby"), "use `key_by`"),
+    **dict.fromkeys(("watchdog", "timeout"), "use `silent_after`"),
     **dict.fromkeys(
         ("alarm", "alert", "threshold"),
         "use `hysteresis(low, high)` for a limit, or `silent_after` for silence",
@@ -486,7 +482,6 @@ class Pipeline[T, End = Any](
 
     # Terminal operations
 
-    @explain_keywords(KEYS_OF_CONSUMERS)
     def into(self, sink: Route[T], *, name: str | None = None, **options: Unpack[ConsumerArguments]) -> End:
         """Install the pipeline, publish its results on `sink`, and return its handle.
 
@@ -523,7 +518,6 @@ class Pipeline[T, End = Any](
         """
         return self._observe(self._finish(name, f"{self._label} {self._source.text}", None, fn), None)
 
-    @explain_keywords(KEYS_OF_CONSUMERS)
     def install(self, *, name: str | None = None, **options: Unpack[ConsumerArguments]) -> End:
         """Install the pipeline only for the side outputs of its stages.
 
@@ -557,7 +551,6 @@ class Pipeline[T, End = Any](
         finished = self._finish(None, name, None, feed.put, reader=feed, queue=queue)
         return ValueStream(feed, self._observe(finished, start))
 
-    @explain_keywords(KEYS_OF_CONSUMERS)
     def materialize(
         self, state: Route[T], *, name: str | None = None, **options: Unpack[ConsumerArguments]
     ) -> End:

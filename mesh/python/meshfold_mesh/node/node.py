@@ -33,7 +33,7 @@ from meshfold_core.durations import (
     to_seconds,
 )
 from meshfold_core.errors import WiringError
-from meshfold_core.guesses import KEYS_OF_CONSUMERS, explain_guesses, explain_keywords, explain_missing
+from meshfold_core.guesses import explain_guesses, explain_keywords, explain_missing
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
@@ -106,11 +106,6 @@ __all__ = ("Node",)
 
 @explain_guesses(
     {
-        "graph": "use `node.bridge.graph`",
-        "share": "use `publish` or `publish_many`, or `node.bridge.share` for a route of the local graph",
-        "read": "use `on`, `stream`, `latest` or `history`, or `node.bridge.read` to feed the local graph",
-        "append": "use `publish_many`, or `node.bridge.append` for an atomic and idempotent batch",
-        "store_payload": "use `node.bridge.store_payload`",
         **dict.fromkeys(("send", "produce", "write", "emit", "apublish"), "use `publish`"),
         **dict.fromkeys(("publish_batch", "send_batch", "feed"), "use `publish_many`"),
         **dict.fromkeys(("subscribe", "subscriber", "consume", "poll", "observe"), "use `on` or `stream`"),
@@ -422,7 +417,6 @@ class Node:
         self, r: Route[T], *, batch: int, **options: Unpack[OnOptions]
     ) -> OnDecorator[list[T], list[Event[T]]]: ...
 
-    @explain_keywords(KEYS_OF_CONSUMERS)
     def on(
         self,
         r: Route[Any],
@@ -627,7 +621,6 @@ class Node:
         """
         return self._consumers.pipe(check_route(r))
 
-    @explain_keywords(KEYS_OF_CONSUMERS)
     def pipeline(
         self,
         name: str,

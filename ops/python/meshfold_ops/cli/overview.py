@@ -35,24 +35,14 @@ SUMMARIES: Final = {
     "version": "Print the versions of Meshfold and NATS.",
     "completion": "Print the completion script for a shell.",
 }
-#: For the commands of earlier releases and of other tools, unless a group has one with that name.
+#: For the commands of other tools, unless a group has one with that name.
 _SUCCESSORS: Final = {
-    "audit flow": "status --flow",
-    "audit log": "node audit",
-    "consumer reset": "consumer rewind",
-    "doctor": "status --checks",
-    "effects": "why --effects",
-    "exceptions": "status --exceptions",
-    "expiry": "status --expiry",
     "lineage": "why",
     "logs": "status --exceptions",
-    "pack inspect": "pack show",
     "pipeline": "consumer",
     "route history": "route export",
     "route tail": "route watch",
-    "service": "node install",
     "topic": "route",
-    "trace": "why --spans",
 }
 _VERBS: Final = {
     "list": "ls",
@@ -81,8 +71,6 @@ def summarize(root: Any) -> None:
 def advice_for(root: Any, words: Sequence[str]) -> str:
     """Return what to write instead of a command line that was not understood, or an empty string."""
     options = {word.partition("=")[0] for word in words}
-    if "--dir" in options:
-        return "Use --state-dir."
     first, second = (*words, "", "")[:2]
     if first == "why" and options & {"--key", "--device"}:
         return "Use the id that `meshfold route latest` prints for that key or device."
