@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshfold_core.text import NotText, decode_text
+from meshfold_core.text import NotText, decode_text, encodable
 from meshfold_core.toml import NotToml, parse_toml
 
 
@@ -27,3 +27,8 @@ def test_no_code_page_is_guessed(data, error):
 def test_deep_toml_is_refused(text):
     with pytest.raises(NotToml, match="nested too deeply"):
         parse_toml(text)
+
+
+def test_any_text_becomes_encodable_within_its_limit() -> None:
+    assert encodable("20 °C in k\udce4ln") == r"20 °C in k\udce4ln"
+    assert encodable("k\udce4ln", 3) == r"k\u"

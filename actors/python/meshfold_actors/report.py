@@ -9,6 +9,7 @@ import msgspec
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import route
 from meshfold_core.schema import Schema
+from meshfold_core.text import encodable
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
@@ -81,7 +82,7 @@ def reason_of(error: BaseException) -> str:
         text = f"{type(error).__name__}: {error}"
     except Exception:  # noqa: BLE001 - its `__str__` is the actor's code
         text = type(error).__name__
-    return text[:_REASON_MAX].encode(errors="replace").decode()
+    return encodable(text, _REASON_MAX)
 
 
 def report_stop(problems: Problems, reason: str) -> None:

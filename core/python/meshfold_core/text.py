@@ -1,10 +1,10 @@
-"""Turns the bytes of users' files and of HTTP bodies into text. No code page is ever guessed."""
+"""Turns bytes into text without guessing a code page, and makes any text safe to encode."""
 
 import codecs
 
 import webencodings
 
-__all__ = ("NotText", "decode_text", "encoding_of")
+__all__ = ("NotText", "decode_text", "encodable", "encoding_of")
 
 
 class NotText(ValueError):
@@ -38,3 +38,11 @@ def decode_text(data: bytes, encoding: str = "utf-8") -> str:
 def encoding_of(start: bytes, encoding: str) -> str:
     """Return the encoding that `decode_text` uses for data that begins with these bytes."""
     return _decode(start[:3], encoding, "ignore")[1]
+
+
+def encodable(text: str, chars_max: int | None = None) -> str:
+    """Escape the lone surrogates of a string, which UTF-8 cannot encode, and truncate it.
+
+    File names and the messages of exceptions can contain those.
+    """
+    return text[:chars_max].encode(errors="backslashreplace").decode()[:chars_max]

@@ -10,6 +10,7 @@ from starlette.responses import Response
 from meshfold_connectors.api.messages import Problem
 from meshfold_core import errors
 from meshfold_core.errors import MeshfoldError
+from meshfold_core.text import encodable
 
 __all__ = ("MEDIA_TYPE", "problem_of", "problem_response")
 
@@ -58,7 +59,7 @@ def problem_of(error: MeshfoldError) -> Problem:
         type="about:blank",
         title=HTTPStatus(status).phrase,
         status=status,
-        detail=error.what.encode(errors="replace").decode(),
+        detail=encodable(error.what),
         code=error.code,
         fix=error.fix,
         retryable=error.retryable or status == 429,

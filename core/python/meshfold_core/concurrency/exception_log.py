@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshfold_core.bounded_dict import BoundedDict
+from meshfold_core.text import encodable
 
 __all__ = ("KINDS_MAX", "ExceptionLog", "RecordedException", "Redact", "clipped")
 
@@ -69,8 +70,7 @@ class ExceptionLog:
 
 def clipped(text: str) -> str:
     """Return the beginning of a string, in characters that can be encoded."""
-    short = text if len(text) <= PART_CHARS_MAX else text[:PART_CHARS_MAX] + "…"
-    return short.encode(errors="replace").decode()
+    return encodable(text, PART_CHARS_MAX) + ("…" if len(text) > PART_CHARS_MAX else "")
 
 
 def _place_of(error: BaseException) -> str:

@@ -37,6 +37,7 @@ from meshfold_core.concurrency.tasks import Backoff, cancel_and_wait, wait_despi
 from meshfold_core.concurrency.tick import Tick
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.logs import get_logger
+from meshfold_core.text import encodable
 
 __all__ = ("OnFailure", "ProblemSink", "Scope", "error_text")
 
@@ -82,7 +83,7 @@ def error_text(error: BaseException) -> str:
         text = f"{error.strerror}: {error.filename}" if error.filename else f"{error.strerror}"
     else:
         text = f"{type(error).__name__}: {error}".removesuffix(": ")
-    return text.encode(errors="backslashreplace").decode()
+    return encodable(text)
 
 
 class Scope:

@@ -27,6 +27,7 @@ from meshfold_core.model.policy import FlowPolicy, OverflowRule, overflow_rule
 from meshfold_core.model.registry import Overflow
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
+from meshfold_core.text import encodable
 from meshfold_native import EdgeCounters, MailboxBase, attach_mailbox, detach, set_note
 
 if TYPE_CHECKING:
@@ -208,8 +209,7 @@ class Delivery[T]:
         :param reason: the reason that the dead-letter route shows
         :raises LeaseExpired: if the lease has expired
         """
-        text = reason.encode(errors="backslashreplace").decode()
-        self._settled(*self._base.nack(self.ticket, retryable, text or "given back"))
+        self._settled(*self._base.nack(self.ticket, retryable, encodable(reason) or "given back"))
 
     def _settled(self, how: str, current: int | None) -> None:
         if how == "done":

@@ -1,13 +1,14 @@
 """Accounting of failures that occur outside the engine."""
 
+from meshfold_core.text import encodable
 from meshfold_native import GraphBase, note_failure
 
 __all__ = ("failure_text", "report_failure")
 
 
 def failure_text(error: BaseException) -> str:
-    """Format an error for `failures()`. Characters that UTF-8 cannot encode are escaped."""
-    return f"{type(error).__name__}: {error}".encode(errors="backslashreplace").decode()
+    """Format an error for `failures()`."""
+    return encodable(f"{type(error).__name__}: {error}")
 
 
 def report_failure(graph: GraphBase, edge: int, error: Exception) -> None:

@@ -6,6 +6,7 @@ from typing import Final, Literal, NamedTuple
 
 from meshfold_core.concurrency.problem_log import ProblemLog
 from meshfold_core.model.arguments import check_choice
+from meshfold_core.text import encodable
 
 __all__ = ("OpenProblem", "Problems", "watch_problems")
 
@@ -117,7 +118,10 @@ class Problems:
         check_choice("severity", severity, ("error", "warning"))
         text, fix = self._redact(text), self._redact(fix)
         problem = OpenProblem(
-            _bounded(self._prefix + subject), _bounded(f"{self._prefix}{text}"), _bounded(fix), severity
+            encodable(self._prefix + subject, CHARS_MAX),
+            encodable(f"{self._prefix}{text}", CHARS_MAX),
+            encodable(fix, CHARS_MAX),
+            severity,
         )
         key = (self._key, subject[:CHARS_MAX])
         shared = self._shared
@@ -194,8 +198,3 @@ def watch_problems(problems: Problems, on_change: Callable[[], object]) -> None:
 
 def _line(problem: OpenProblem) -> str:
     return f"{problem.text}; {problem.fix}" if problem.fix else problem.text
-
-
-def _bounded(text: str) -> str:
-    """Truncate a string and replace any characters that cannot be encoded."""
-    return text[:CHARS_MAX].encode(errors="replace").decode()

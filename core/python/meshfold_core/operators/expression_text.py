@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.expression_form import DEPTH_MAX, apply, operation_of
+from meshfold_core.text import encodable
 
 __all__ = ("FUNCTIONS", "parse", "select", "unparse")
 
@@ -119,7 +120,7 @@ class _Reader:
         """Return an error that shows a position. Column 0 is the end of the line."""
         column = column or len(self._line(line)) + 1
         begin = max(column - 60, 0)
-        shown = self._line(line)[begin : column + 40].encode(errors="replace").decode()
+        shown = encodable(self._line(line)[begin : column + 40])
         return WiringError(
             f"not an expression at column {column}: {what}",
             fix=f"{fix}\n    {shown}\n    {'^':>{column - begin}}",

@@ -20,6 +20,7 @@ from meshfold_core.durations import Instant, instant_ns
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.layers import Piece
 from meshfold_core.operators.stage import Fold, Stateful, working_copy
+from meshfold_core.text import encodable
 from meshfold_native import describe_key, refuse_coroutine, split_key
 
 __all__ = ("KeyState", "Process", "filter_as_process", "scan_as_process")
@@ -218,7 +219,7 @@ class Process(Fold):
             self._keep(key, state, latest, results, rows)
 
     def _reason(self, error: Exception) -> str:
-        why = f"{type(error).__name__}: {error}".encode(errors="replace").decode()
+        why = encodable(f"{type(error).__name__}: {error}")
         if self._undo is not None:
             self._raised.setdefault(why, error)
         return why

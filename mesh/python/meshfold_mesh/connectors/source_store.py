@@ -21,6 +21,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
 from meshfold_core.record_codec import Codec
+from meshfold_core.text import encodable
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.quality_tracker import TAGS_MAX, QualityChange, QualityTracker
@@ -214,7 +215,9 @@ class SourceStore:
             if readings is not None:
                 changes += await self._take_all(readings)
             for change in changes:
-                quality = Quality(self._options.name, change.quality, _printable(change.reason))
+                quality = Quality(
+                    self._options.name, change.quality, encodable(change.reason, REASON_CHARS_MAX)
+                )
                 await self._publish(self._quality, quality, key=change.key, time=change.time_ns)
             await self._seal()
             self._require_open()
@@ -424,7 +427,7 @@ class SourceStore:
             self._origins.record_rejected(reading)
         payload = ascii(reading.value).encode() if reading.raw is None else reading.raw
         record = RefusedRecord(
-            self._options.name, _printable(reason), payload[:PAYLOAD_BYTES_MAX], len(payload)
+            self._options.name, encodable(reason, REASON_CHARS_MAX), payload[:PAYLOAD_BYTES_MAX], len(payload)
         )
         key = None if reading.key is None else str(reading.key).encode(errors="replace")[:KEY_BYTES_MAX]
         await self._publish(self._refused, record, key=key.decode(errors="ignore") if key else None)
@@ -444,7 +447,3 @@ class SourceStore:
 def _check_size(route: Route[Any], value: object) -> None:
     if len(route.encode_value(value)) > VALUE_BYTES_MAX:
         raise WiringError(f"it is larger than {VALUE_BYTES_MAX} bytes", item="value")
-
-
-def _printable(reason: str) -> str:
-    return reason[:REASON_CHARS_MAX].encode(errors="replace").decode()

@@ -28,6 +28,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.operators.state_changes import Increment
 from meshfold_core.record_codec import RUNNING_LEVEL_MIN, Codec
 from meshfold_core.schema import Schema
+from meshfold_core.text import encodable
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
 from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.delivery.batch import Batch
@@ -346,7 +347,6 @@ class DeadLetters:
         if (earlier := self._by_id.get(letter_id, {}).get(group)) is not None:
             attempts += earlier.attempts
             self.remove([earlier])
-        printable = reason[: 2 * REASON_CHARS_MAX].encode(errors="replace").decode()
         return DeadLetterRecord(
             self._number + 1,
             letter_id,
@@ -355,7 +355,7 @@ class DeadLetters:
             events,
             self._now_ms(),
             attempts,
-            printable,
+            encodable(reason, 2 * REASON_CHARS_MAX),
             rewind_ns=self._rewind_ns,
         )
 

@@ -21,6 +21,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.logs import get_logger
 from meshfold_core.record_codec import Codec
+from meshfold_core.text import encodable
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.protocol.node_queries import AuditEntry, AuditTail
 from meshfold_mesh.protocol.replicas import member_of
@@ -77,8 +78,7 @@ def parse_audit_log(node: str, lines: Iterable[bytes]) -> AuditTail:
 
 def _with_count(entry: _Entry, at_ms: int, count: int) -> AuditEntry:
     who, action, route, because = (
-        text[:TEXT_CHARS_MAX].encode(errors="replace").decode()
-        for text in (entry.who, entry.action, entry.route, entry.because)
+        encodable(text, TEXT_CHARS_MAX) for text in (entry.who, entry.action, entry.route, entry.because)
     )
     return AuditEntry(at_ms, who, action, route, entry.allowed, because, entry.grant, count)
 

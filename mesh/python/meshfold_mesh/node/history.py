@@ -15,6 +15,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.position import Position, parse_position
 from meshfold_core.model.route import Route
+from meshfold_core.text import encodable
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.rpc.declared_routes import Asking, stored_route
 
@@ -174,6 +175,6 @@ def selection_of(since: Position | None, until: TimeBound | None, key: object, d
             f"device cannot be {device!r}", fix="pass a str, as in `event.device`", item="device"
         )
     for name, text in (("key", key), ("device", device)):
-        if text and text != text.encode(errors="replace").decode():
+        if text and text != encodable(text):
             raise WiringError(f"{name} contains a lone surrogate, which no event has", item=name)
     return Selection(since_ns, until_ns, key, device)

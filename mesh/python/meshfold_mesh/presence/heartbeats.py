@@ -26,6 +26,7 @@ from meshfold_core.model.problems import watch_problems
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import TransportEvent
 from meshfold_core.record_codec import NEWEST_LEVEL
+from meshfold_core.text import encodable
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.directory import HEARTBEAT_S, IDLE_HEARTBEAT_S
@@ -332,7 +333,7 @@ class Heartbeats:
             heard={},
             routes=[],
             reads=[],
-            failure=self.failure[:FAILURE_CHARS_MAX].encode(errors="replace").decode(),
+            failure=encodable(self.failure, FAILURE_CHARS_MAX),
         )
         with contextlib.suppress(TransportClosed, KeyMissing):
             self._send(heartbeat, (self._connection.subjects.node("h", self._me.identity.tag),))

@@ -10,13 +10,13 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from meshfold_core.errors import CallFailed, MeshfoldError
+from meshfold_core.text import encodable
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.remote_errors import (
     ITEMS_MAX,
     MESSAGE_CHARS_MAX,
     ErrorRecord,
     bounded_fields,
-    bounded_text,
 )
 
 __all__ = ("RaisedError",)
@@ -45,7 +45,7 @@ class RaisedError(Record, frozen=True, omit_defaults=True):
             kind for kind in type(error).__mro__ if issubclass(kind, Exception) and kind is not Exception
         ]
         classes = [_name_of(kind) for kind in kinds[:ITEMS_MAX]]
-        text = bounded_text(_text_of(error) or "", MESSAGE_CHARS_MAX)
+        text = encodable(_text_of(error) or "", MESSAGE_CHARS_MAX)
         if isinstance(error, MeshfoldError):
             return cls(classes, text, record=ErrorRecord.of(error))
         args = bounded_fields({f"arg{place}": arg for place, arg in enumerate(error.args) if _is_plain(arg)})
@@ -95,7 +95,7 @@ def _is_plain(value: object) -> bool:
 
 
 def _name_of(kind: type) -> str:
-    return bounded_text(f"{kind.__module__}.{kind.__qualname__}", CLASS_NAME_CHARS_MAX)
+    return encodable(f"{kind.__module__}.{kind.__qualname__}", CLASS_NAME_CHARS_MAX)
 
 
 def _text_of(error: BaseException) -> str | None:

@@ -13,9 +13,10 @@ import msgspec
 from meshfold_core import errors
 from meshfold_core.errors import FrameRejected, MeshfoldError
 from meshfold_core.model.registry import REJECT_REASONS
+from meshfold_core.text import encodable
 from meshfold_mesh.protocol.call import Record
 
-__all__ = ("ErrorRecord", "bounded_fields", "bounded_text")
+__all__ = ("ErrorRecord", "bounded_fields")
 
 #: The maximum length of a message or fix, of a field's value, and of a code or field name.
 MESSAGE_CHARS_MAX: Final = 4096
@@ -48,8 +49,8 @@ class ErrorRecord(Record, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, error: MeshfoldError) -> ErrorRecord:
         """Return the record of an error."""
-        what = bounded_text(error.what, MESSAGE_CHARS_MAX)
-        fix = bounded_text(error.fix, MESSAGE_CHARS_MAX)
+        what = encodable(error.what, MESSAGE_CHARS_MAX)
+        fix = encodable(error.fix, MESSAGE_CHARS_MAX)
         return cls(error.code, what, fix, error.retryable, bounded_fields(error.fields))
 
     def to_error(self) -> MeshfoldError:
@@ -100,9 +101,4 @@ def _scalar(value: object) -> object:
     if isinstance(value, (list, dict)):
         # The value may be nested too deeply for `str`.
         return None
-    return bounded_text(str(value), VALUE_CHARS_MAX)
-
-
-def bounded_text(text: str, chars_max: int) -> str:
-    """Truncate a string, and replace characters that UTF-8 cannot encode, which file names can contain."""
-    return text[:chars_max].encode(errors="replace").decode()
+    return encodable(str(value), VALUE_CHARS_MAX)

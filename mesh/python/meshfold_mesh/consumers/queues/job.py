@@ -10,6 +10,7 @@ from meshfold_core.durations import Duration
 from meshfold_core.errors import MeshfoldError, Rejected, TooLarge, WiringError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.text import encodable
 from meshfold_mesh.base.shutdown import Caller, current_caller
 from meshfold_mesh.consumers.queues.delay import checked_seconds
 from meshfold_mesh.consumers.queues.settlements import Settlement, Settlements
@@ -73,7 +74,7 @@ class Lease:
         self, how: Literal["retry", "dead_letter"], reason: str, delay_s: float | None = None
     ) -> Settlement:
         """Send a failure, unless there is an outcome already."""
-        text = reason[:REASON_CHARS_MAX].encode(errors="replace").decode()
+        text = encodable(reason, REASON_CHARS_MAX)
         return self.settle(Outcome(self.ticket, how, None, text, delay_s))
 
     def revoke(self, reason: str) -> None:

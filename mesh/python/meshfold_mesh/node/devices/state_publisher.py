@@ -19,12 +19,13 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
+from meshfold_core.text import encodable
 from meshfold_core.writes.binding import Shadow, ShadowState
 from meshfold_core.writes.device_state import DeviceState, field_value
 from meshfold_mesh.durable.history.latest import LatestSearch
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.node.devices.parts import DeviceParts
-from meshfold_mesh.protocol.remote_errors import VALUE_CHARS_MAX, bounded_text
+from meshfold_mesh.protocol.remote_errors import VALUE_CHARS_MAX
 from meshfold_native import now_ns
 
 __all__ = ("StatePublisher",)
@@ -121,7 +122,7 @@ class StatePublisher:
             value_of(state.reported),
             value_of(state.effective),
             [str(taint) for taint in state.coherence] or [STALE],
-            None if state.error is None else bounded_text(state.error, VALUE_CHARS_MAX),
+            None if state.error is None else encodable(state.error, VALUE_CHARS_MAX),
             state.write,
             key,
         )
