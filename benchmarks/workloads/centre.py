@@ -89,7 +89,7 @@ class Reader(Member):
         routes: list[mf.Route[Any]] = [SHARED_READINGS, LIMITS] if is_joined else [SHARED_READINGS]
         await self.node.history(LIMITS)
         (log,) = instances(DurableLog)
-        self._entries = log.entries(routes)
+        self._entries = log.readers.entries(routes)
         await self._entries.open()
 
     async def open_joined(self) -> None:

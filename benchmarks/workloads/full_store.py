@@ -68,7 +68,7 @@ class Fleet(Member):
         rows = EntryRows(self.row, self.row, 1, now_ms, now_ms)
         await asyncio.gather(
             *(
-                self.log.store(route, ENTRY, 1, declared, rows=rows)
+                self.log.entry_store.store(route, ENTRY, 1, declared, rows=rows)
                 for route, declared in zip(self.routes, self.declared, strict=True)
             )
         )

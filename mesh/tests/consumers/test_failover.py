@@ -293,7 +293,7 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
         hub.bridge.graph.publish(NUMBERS, 1)
         await until(lambda: totals and second.tasks()[0].counters.get("read"))
         changelog = checkpoints_of(first).changelog
-        assert await parts_of(a).store.routes.log.trim(
+        assert await parts_of(a).store.routes.log.declarations.trim(
             vars(changelog)["_route"], changelog.state.first_position + 1
         )
         await first.close()

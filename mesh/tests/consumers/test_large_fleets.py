@@ -67,7 +67,7 @@ class Fleet:
             producer_id = ProducerId.named(f"device-{device}", run)
             _, batch = self._parts.appender._encode(route, [(value, {"time": time_ns})], producer_id, seq)
             header = EntryHeader(0, producer_id, position=position.before(run, seq))
-            frames[route] += log.seal(route, batch, await log.wait_for_stamp(route), header)
+            frames[route] += log.sealer.seal(route, batch, await log.sealer.wait_for_stamp(route), header)
         return frames
 
     async def store(self, frames: Frames) -> None:
@@ -75,7 +75,7 @@ class Fleet:
         log = self._parts.store.routes.log
         for route, own in frames.items():
             for entry in fill_entries(own):
-                await self._reply(log.store_with_retries(route, entry, self._declared[route]))
+                await self._reply(log.entry_store.store_with_retries(route, entry, self._declared[route]))
 
 
 def add_up(node: mf.Node, **options: Any) -> None:

@@ -183,7 +183,7 @@ async def test_a_log_reader_merges_routes_drops_duplicates_and_resumes(mesh: Loc
                     async for b in log_reader.backlog()
                 ]
             offset = log_reader.offset
-            assert await log.trim(BLOBS, numbers[-1])
+            assert await log.declarations.trim(BLOBS, numbers[-1])
         assert found == [
             ("counts", 1, 0, 0, False),
             ("blobs", 1, 0, 0, False),

@@ -251,7 +251,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
             batch = tap.drain()
             parts = parts_of(spare)
             assert batch is not None
-            entry = pack(log.seal(COUNTS, batch, parts.me.clock.stamp(), EntryHeader()))
+            entry = pack(log.sealer.seal(COUNTS, batch, parts.me.clock.stamp(), EntryHeader()))
         await operator.admin.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         # With the broker's help it stores a frame from before the revocation, with a valid label.
         broker = wide_open(mesh)
@@ -308,7 +308,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(
         victim = parts.connection.subjects.entries(COUNTS.address)
         own = parts.connection.subjects.entries(COUNTS.address.replace(".edge.", ".liar."))
         delete = f"$JS.API.STREAM.DELETE.{info['config']['name']}"
-        entries = parts_of(liar).store.routes.log.entries([COUNTS])
+        entries = parts_of(liar).store.routes.log.readers.entries([COUNTS])
         while (original := await entries.poll()) is None:
             pass
         # A request to itself would open the reply subject for a login with `allow_responses`.
@@ -348,7 +348,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(
             await liar.admin.query(DURABLE_PURGE, PurgeRequest(COUNTS.address), node="hub")
         async with mesh.node("outsider", granted=False) as outsider:
             with pytest.raises(GrantDenied):
-                await parts_of(outsider).store.routes.log.entries([COUNTS]).poll()
+                await parts_of(outsider).store.routes.log.readers.entries([COUNTS]).poll()
 
 
 @pytest.mark.soak_variants

@@ -91,7 +91,7 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
     await store(script, script.bridge.share(COUNTS.with_options(retention="2s", retention_events=1)), [5])
     assert "edge/line/counts is retained for ever, and not for 2 s" in caplog.text
     with pytest.raises(WiringError, match="only by its retention"):
-        await inside(script, parts_of(script).store.routes.log.trim(COUNTS, 2))
+        await inside(script, parts_of(script).store.routes.log.declarations.trim(COUNTS, 2))
     with pytest.raises(GrantDenied):
         await script.admin.query(DURABLE_RETENTION, SetRetention(COUNTS.address, WantedRetention(1)))
     await mesh.advance(15)

@@ -88,7 +88,7 @@ async def test_the_numbers_of_a_snapshot_hide_no_later_value(
     honest, thief = await mesh.start("device-1", "device-2")
     await thief.publish(route, -1, key="k", until="broker")
     log = parts_of(thief).store.routes.log
-    assert await thief._lifecycle.reply(log.trim(route, 2, **stated))
+    assert await thief._lifecycle.reply(log.declarations.trim(route, 2, **stated))
     state = await thief._lifecycle.reply(log.state(route))
     assert state.compacted.time_ns <= time.time_ns()
     await mesh.stop(thief)
@@ -108,5 +108,5 @@ async def test_the_mark_of_a_changelog_stays_below_the_next_lease(simulated_mesh
     await honest.publish(ALARMS, 1, until="processed")
     log = parts_of(ctl).store.routes.log
     changelog = TaskName("copy", "main").changelog
-    assert await ctl._lifecycle.reply(log.trim(changelog, 0, mark=2**62))
+    assert await ctl._lifecycle.reply(log.declarations.trim(changelog, 0, mark=2**62))
     assert 0 < (await ctl._lifecycle.reply(log.state(changelog))).mark < 2**40

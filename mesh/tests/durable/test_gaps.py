@@ -23,8 +23,8 @@ from meshfold.core.errors import QueueFull, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.batch_sealer import BatchSealer
 from meshfold_mesh.durable.client.stream_message import StreamMessage
-from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import pack, unpack
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_security import Header
@@ -232,7 +232,7 @@ async def test_events_that_never_reach_the_store_are_a_gap(
     await mesh.advance(10)
     if fault == "too large":
         with monkeypatch.context() as patch:
-            patch.setattr(DurableLog, "seal", Mock(side_effect=TooLarge("the batch is too large")))
+            patch.setattr(BatchSealer, "seal", Mock(side_effect=TooLarge("the batch is too large")))
             with pytest.raises(QueueFull):
                 await truck.publish(r, 1)
     else:

@@ -38,13 +38,13 @@ def with_epoch(writer: Node, frame: bytes, epoch: int) -> bytes:
 async def forger(edge: Node, stop: asyncio.Event) -> None:
     log = parts_of(edge).store.routes.log
     declared = await log.declare(COUNTS, "at_least_once", Retention())
-    stamp = await log.wait_for_stamp(COUNTS)
+    stamp = await log.sealer.wait_for_stamp(COUNTS)
     sealed = [
-        log.seal(COUNTS, Sections(seq, 1, b"meta", b"payload"), stamp, EntryHeader())[0]
+        log.sealer.seal(COUNTS, Sections(seq, 1, b"meta", b"payload"), stamp, EntryHeader())[0]
         for seq in range(1, 21)
     ]
     forged = [with_epoch(edge, frame, 1 + number) for number, frame in enumerate(sealed)]
-    await log.store_with_retries(COUNTS, forged, declared)
+    await log.entry_store.store_with_retries(COUNTS, forged, declared)
 
 
 async def test_events_under_invented_keys_become_dead_letters(simulated_mesh: SimulatedMesh) -> None:
@@ -80,12 +80,16 @@ async def test_a_key_from_before_its_permission_does_not_stop_the_reader_of_a_fl
 
     async def bad(node: Node, stop: asyncio.Event) -> None:
         log = parts_of(node).store.routes.log
-        frames = log.seal(own, Sections(1, 1, b"m", b"p"), await log.wait_for_stamp(own), EntryHeader())
+        frames = log.sealer.seal(
+            own, Sections(1, 1, b"m", b"p"), await log.sealer.wait_for_stamp(own), EntryHeader()
+        )
         if delivery == "latest":
             await log.declare(own, delivery, Retention())
         await poll_until(lambda: bool(saved))
         stored.append(
-            await log.store_with_retries(own, frames, await log.declare(own, delivery, Retention()))
+            await log.entry_store.store_with_retries(
+                own, frames, await log.declare(own, delivery, Retention())
+            )
         )
 
     _, honest = await mesh.start(bad, "honest")

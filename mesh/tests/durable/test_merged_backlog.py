@@ -43,7 +43,7 @@ async def merges_in_order(mesh: SimulatedMesh) -> bool:
     await plant.publish(LIMITS, b"first", until="broker")
     await publish(80)
     log = parts_of(office).store.routes.log
-    entries = log.entries(ROUTES)
+    entries = log.readers.entries(ROUTES)
     in_office = office._lifecycle.reply
     await in_office(entries.open())
     is_merged = len(entries.following.parts) > 1
@@ -62,7 +62,7 @@ async def merges_in_order(mesh: SimulatedMesh) -> bool:
     await asyncio.gather(in_office(read_until_idle(entries, taken, random.choice([0, 0.02, 1]))), disturb())
     expected: list[int] = []
     for route in ROUTES:
-        alone = log.entries([route])
+        alone = log.readers.entries([route])
         await in_office(read_until_idle(alone, expected))
         await in_office(alone.close())
     await in_office(read_until_idle(entries, taken))

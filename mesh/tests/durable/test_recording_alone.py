@@ -37,7 +37,7 @@ async def record(node: Node, numbers: list[int]) -> Publisher:
 async def stored_epochs(node: Node) -> list[tuple[int, ...]]:
     """Return the key epochs of each frame with events that the broker has."""
     epochs = list[tuple[int, ...]]()
-    entries = parts_of(node).store.routes.log.entries([COUNTS])
+    entries = parts_of(node).store.routes.log.readers.entries([COUNTS])
     while not entries.caught_up:
         if (entry := await entries.poll()) is not None:
             headers = map(Header.parse, unpack(entry.data))

@@ -87,7 +87,9 @@ async def mark_last_commit(node: mf.Node) -> None:
     log = parts_of(node).store.routes.log
 
     async def mark() -> None:
-        await log.trim(TASK.changelog, 1, await log.generation(TASK.changelog), 2**63 - 1)
+        await log.declarations.trim(
+            TASK.changelog, 1, await log.declarations.generation(TASK.changelog), 2**63 - 1
+        )
 
     await node._lifecycle.reply(mark())
 

@@ -28,9 +28,9 @@ async def store_report(node: mf.Node, r: mf.Route[int], first_seq: int, content:
 async def _store_report(node: mf.Node, r: mf.Route[int], first_seq: int, content: bytes) -> None:
     log = parts_of(node).store.routes.log
     declared = await log.declare(r, "at_least_once", Retention(7 * 86_400))
-    stamp = await log.wait_for_stamp(r)
-    frames = log.seal(r, Sections(first_seq, 0, content, b""), stamp, EntryHeader(), PROGRESS_SCHEMA)
-    await log.store(r, pack(frames), 0, declared)
+    stamp = await log.sealer.wait_for_stamp(r)
+    frames = log.sealer.seal(r, Sections(first_seq, 0, content, b""), stamp, EntryHeader(), PROGRESS_SCHEMA)
+    await log.entry_store.store(r, pack(frames), 0, declared)
 
 
 async def test_a_retirement_crosses_a_link_and_ends_the_outputs_of_tasks(

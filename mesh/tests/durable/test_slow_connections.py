@@ -467,7 +467,7 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
         queries.append(query)
 
     await office.store(64 * KIB)
-    monkeypatch.setattr(parts_of(office.node).store.routes.log.downlink, "pull", withhold)
+    monkeypatch.setattr(parts_of(office.node).store.routes.log.readers.downlink, "pull", withhold)
     office.read(handler)
     await office.mesh.until(lambda: queries)
     thief = parts_of(office.plant)

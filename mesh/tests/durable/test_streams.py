@@ -204,8 +204,8 @@ async def test_an_entry_in_the_wrong_stream_is_foreign(simulated_mesh: Simulated
 
     async def store_with_a_valid_label() -> None:
         log = parts_of(truck).store.routes.log
-        own, other = (log._declared[route.address][1] for route in (LITRES, NOTES))
-        await log.store(LITRES, b"misplaced", 1, structs.replace(other, ticket=own.ticket))
+        own, other = (log.declarations._declared[route.address][1] for route in (LITRES, NOTES))
+        await log.entry_store.store(LITRES, b"misplaced", 1, structs.replace(other, ticket=own.ticket))
 
     await truck._reply(store_with_a_valid_label())
     assert len(holders(mesh, LITRES)) == 2

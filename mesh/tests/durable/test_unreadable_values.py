@@ -27,8 +27,8 @@ async def store_undeclared(writer: mf.Node, route: mf.Route[int]) -> None:
     assert batch is not None
     log = parts_of(writer).store.routes.log
     header = EntryHeader(0, ProducerId.named("other"), strings.schema.description)
-    frames = log.seal(route, batch, await log.wait_for_stamp(route), header, strings.schema.id)
-    await log.store_with_retries(route, frames, log._declaration(route)[1])
+    frames = log.sealer.seal(route, batch, await log.sealer.wait_for_stamp(route), header, strings.schema.id)
+    await log.entry_store.store_with_retries(route, frames, log.declarations.last(route)[1])
 
 
 def collect(reader: mf.Node, route: mf.Route[Any]) -> tuple[list[Any], Any]:

@@ -46,9 +46,9 @@ async def store_reports_as(node: Node, route: Route[Any], reports: Mapping[Produ
         log, options = parts_of(node).store.routes.log, ShareOptions.of(route)
         declared = await log.declare(route, options.delivery, options.retention)
         for producer_id, content in reports.items():
-            stamp, header = await log.wait_for_stamp(route), EntryHeader(0, producer_id)
-            frames = log.seal(route, Sections(1, 0, content, b""), stamp, header, PROGRESS_SCHEMA)
-            await log.store_with_retries(route, frames, declared)
+            stamp, header = await log.sealer.wait_for_stamp(route), EntryHeader(0, producer_id)
+            frames = log.sealer.seal(route, Sections(1, 0, content, b""), stamp, header, PROGRESS_SCHEMA)
+            await log.entry_store.store_with_retries(route, frames, declared)
 
     await node._lifecycle.reply(store())
 
@@ -116,10 +116,10 @@ async def copy_snapshot(owner: Node, thief: Node, route: Route[Any]) -> None:
 
 async def _store_snapshot(node: Node, route: Route[Any], parts: list[Sections]) -> None:
     log = parts_of(node).store.routes.log
-    stamp = await log.wait_for_stamp(route)
+    stamp = await log.sealer.wait_for_stamp(route)
     options = ShareOptions.of(route)
     declared = await log.declare(route, options.delivery, options.retention)
     for part in parts:
-        await log.store_with_retries(
-            route, log.seal(route, part, stamp, EntryHeader(), SNAPSHOT_SCHEMA), declared
+        await log.entry_store.store_with_retries(
+            route, log.sealer.seal(route, part, stamp, EntryHeader(), SNAPSHOT_SCHEMA), declared
         )

@@ -103,13 +103,13 @@ class LightDevice:
 
     async def _store(self, batch: Sealable, schema_id: bytes | None) -> None:
         log = self._log
-        while (stamp := log.stamp(self._route)) is None:
+        while (stamp := log.sealer.stamp(self._route)) is None:
             await asyncio.sleep(1)
             await self.beat()
-        frames = log.seal(self._route, batch, stamp, EntryHeader(), schema_id)
+        frames = log.sealer.seal(self._route, batch, stamp, EntryHeader(), schema_id)
         self._rows += 1
         rows = EntryRows(self._rows, self._rows, batch.count, stamp >> 16, stamp >> 16)
-        await log.store(self._route, pack(frames), batch.count, self._declared, rows=rows)
+        await log.entry_store.store(self._route, pack(frames), batch.count, self._declared, rows=rows)
 
 
 class LightFleet:

@@ -15,8 +15,8 @@ from mesh.tests.support.reporting import found_at
 from mesh.tests.support.storing import COUNTS, disable_clock_reports, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route, sum_
+from meshfold_mesh.durable.batch_sealer import BatchSealer
 from meshfold_mesh.durable.client.entry_reader import EntryReader
-from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.writing.sender import OutboxSender
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
@@ -28,12 +28,12 @@ pytestmark = pytest.mark.slow
 
 def backdate_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     """Seal events and progress reports as if they had waited in the outbox for 30 s."""
-    seal = DurableLog.seal
+    seal = BatchSealer.seal
 
-    def seal_earlier(log: DurableLog, to: Any, batch: Any, stamp: int, *rest: Any, **options: Any) -> Any:
+    def seal_earlier(log: BatchSealer, to: Any, batch: Any, stamp: int, *rest: Any, **options: Any) -> Any:
         return seal(log, to, batch, Stamp(stamp - first_stamp(30_000)), *rest, **options)
 
-    monkeypatch.setattr(DurableLog, "seal", seal_earlier)
+    monkeypatch.setattr(BatchSealer, "seal", seal_earlier)
 
 
 async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught_up(

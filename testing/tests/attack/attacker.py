@@ -404,8 +404,8 @@ class Attacker:
             dice.choice((b"", b"", mf.Schema.str().description)),
             dice.choice((None, position)),
         )
-        frames = log.seal(route, batch, await log.wait_for_stamp(route), header, schema_id)
-        await log.store_with_retries(route, frames, log._declaration(route)[1])
+        frames = log.sealer.seal(route, batch, await log.sealer.wait_for_stamp(route), header, schema_id)
+        await log.entry_store.store_with_retries(route, frames, log.declarations.last(route)[1])
 
     async def _act_as_site(self, ship: SimulatedMesh) -> None:
         """Sign statements as its voter, and send calls and messages as its end of the link."""

@@ -102,15 +102,17 @@ class StoredPayloads:
         self, route: Route[Any], name: bytes, part: ChunkPart, declared: DeclareResponse, timeout_s: float
     ) -> None:
         log = self._log
-        subject = log.subjects(declared).chunk(name, route.addr)
+        subject = log.entry_store.subjects(declared).chunk(name, route.addr)
         batch = Sections(1, 1, name + bytes([part.more]), part.data)
         why = "its key is missing"
         try:
             async with asyncio.timeout(timeout_s):
-                stamp = await log.wait_for_stamp(route)
-                frames = log.seal(route, batch, stamp, EntryHeader(), address=chunk_address(route.addr))
+                stamp = await log.sealer.wait_for_stamp(route)
+                frames = log.sealer.seal(
+                    route, batch, stamp, EntryHeader(), address=chunk_address(route.addr)
+                )
                 why = "the broker does not respond"
-                await log.store_with_retries(route, frames, declared, subject)
+                await log.entry_store.store_with_retries(route, frames, declared, subject)
         except TimeoutError:
             raise TransportTimeout(
                 f"no chunk of a payload of {route.text} was stored for {timeout_s} s: {why}",

@@ -243,7 +243,7 @@ class Appender:
         return writer
 
     async def _open(self, route: Route[Any]) -> _Output:
-        self._durable.log.appended.add(route.address)
+        self._durable.log.declarations.appended.add(route.address)
         # A declaration that the voters reject must not replace a working writer.
         options = ShareOptions.of(route)
         await self._durable.log.declare(route, options.delivery, options.retention)

@@ -84,4 +84,4 @@ class Revisions:
 
         if not route.local:
             options = ShareOptions.of(route)
-            await self._store.routes.log.dry_run(route, options.delivery, options.retention)
+            await self._store.routes.log.declarations.dry_run(route, options.delivery, options.retention)

@@ -122,7 +122,7 @@ class BrokerCheckpoints(Checkpoints):
     def input_bytes_max(self, committed_bytes: int) -> float:
         """See `Checkpoints.input_bytes_max`."""
         log = self._log
-        factor = min(max(log.downlink.window.round_trip_s / ROUND_TRIP_S, 1), READ_FACTOR_MAX)
+        factor = min(max(log.readers.downlink.window.round_trip_s / ROUND_TRIP_S, 1), READ_FACTOR_MAX)
         if not log.jetstream.uplink.is_slow:
             return READ_BYTES * factor
         # Inputs may become outputs or state, and no lease is renewed while their checkpoint is in transit.
@@ -207,5 +207,5 @@ class BrokerCheckpoints(Checkpoints):
             self._end_if_runner_retired()
             with contextlib.suppress(*TRANSIENT, StoreUnavailable):
                 were_lost = await self._log.last_entries.were_lost(route)
-                if were_lost or await self._log.generation(route) != self.changelog.generation:
+                if were_lost or await self._log.declarations.generation(route) != self.changelog.generation:
                     return

@@ -356,5 +356,7 @@ class ChangelogTrimmer:
         changelog = self._changelog
         with contextlib.suppress(*TRANSIENT, StoreUnavailable):
             if self._marked != (mark := changelog.next_mark):
-                await self._log.trim(self._route, changelog.state.first_position, changelog.generation, mark)
+                await self._log.declarations.trim(
+                    self._route, changelog.state.first_position, changelog.generation, mark
+                )
                 self._marked = mark

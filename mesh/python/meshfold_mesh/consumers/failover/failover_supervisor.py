@@ -95,7 +95,7 @@ class FailoverSupervisor(TaskSupervisor):
 
         Return whether there is one.
 
-        :raises MeshfoldError: the same as for `DurableLog.declare` and `LocalCopy.load`
+        :raises MeshfoldError: the same as for `Declarations.declare` and `LocalCopy.load`
         """
         task = self.definition
         await self._log.declare(
@@ -161,7 +161,7 @@ class FailoverSupervisor(TaskSupervisor):
 
         Otherwise no run could ever read a large entry.
         """
-        transport = self._log.downlink.transport
+        transport = self._log.readers.downlink.transport
         if transport.delay_s:
             # The entry that has cost the last run its lease may still be arriving.
             await transport.ping()

@@ -142,12 +142,12 @@ class LocalCopy:
 
     async def _seal(self, data: bytes) -> bytes:
         route = self._changelog
-        stamp = await self._log.wait_for_stamp(route)
+        stamp = await self._log.sealer.wait_for_stamp(route)
         sealed: list[bytes] = []
         for at in range(0, len(data), PART_BYTES):
             if at:
                 await asyncio.sleep(0)
-            sealed += self._log.seal(
+            sealed += self._log.sealer.seal(
                 route, Sections(1, 1, b"", data[at : at + PART_BYTES]), stamp, EntryHeader()
             )
         return pack(sealed)

@@ -58,7 +58,7 @@ class Standby:
                 await asyncio.sleep(RETRY_S)
 
     async def _current_reader(self) -> ChangelogReader:
-        generation = await self._log.generation(self._changelog)
+        generation = await self._log.declarations.generation(self._changelog)
         if self._reader is not None and self._reader.generation == generation:
             return self._reader
         await self.close()
@@ -67,7 +67,7 @@ class Standby:
     async def take_reader(self) -> ChangelogReader:
         """Return a reader for a run, which has to close its log reader.
 
-        It raises the errors of `DurableLog.generation`.
+        It raises the errors of `Declarations.generation`.
         """
         reader = await self._current_reader()
         self._reader = None

@@ -103,7 +103,7 @@ class RouteIndex:
         self.blocks: list[Block] = []
 
     async def load(self, on_progress: Callable[[], object], after_seq: int = 0) -> None:
-        """Fetch the summaries after a message, once. It raises the errors of `DurableLog.ranges`."""
+        """Fetch the summaries after a message, once. It raises the errors of `EntryReaders.ranges`."""
         if self._is_loaded or sum(state.size_bytes for state in self.states.values()) < BLOCK_BYTES_MIN:
             return
         self._is_loaded = True
@@ -130,7 +130,7 @@ class RouteIndex:
         self, part: IndexPart, within: SeqRange, on_progress: Callable[[], object]
     ) -> list[Block]:
         blocks: list[Block] = []
-        reader = self._log.ranges(self.route, [within], self.generation, part)
+        reader = self._log.readers.ranges(self.route, [within], self.generation, part)
         try:
             while not reader.caught_up:
                 if (message := await reader.poll()) is None:

@@ -123,7 +123,7 @@ class Scanner:
             self.on_progress()
             return not plan.skipped or plan.accepts(entry)
 
-        entries = self.log.ranges(index.route, plan.ranges, index.generation, accepts=accepts)
+        entries = self.log.readers.ranges(index.route, plan.ranges, index.generation, accepts=accepts)
         batches = self.log.batches(
             entries, [index.route], offset, replace(settings, on_unreadable=on_unreadable)
         )

@@ -263,7 +263,7 @@ class StoredFrameOpener:
     async def open_bound(
         self, route: Route[Any], address: Address, frame: bytes, writer: Identity, *, payloads: bool = True
     ) -> Opened | None:
-        """Open a frame that `DurableLog.seal` created for an address.
+        """Open a frame that `BatchSealer.seal` created for an address.
 
         Wait for its key, and return None if that is gone.
 

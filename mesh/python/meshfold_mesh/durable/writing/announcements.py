@@ -215,10 +215,12 @@ class Announcements:
 
     def _frames(self, report: Report, producers: list[ProducerId | None]) -> list[bytes]:
         batch = announcement_batch(report.encode())
-        if (stamp := self._log.stamp(self._route)) is None:
+        if (stamp := self._log.sealer.stamp(self._route)) is None:
             raise key_is_late(self._route)
         return [
             frame
             for producer in producers
-            for frame in self._log.seal(self._route, batch, stamp, EntryHeader(0, producer), PROGRESS_SCHEMA)
+            for frame in self._log.sealer.seal(
+                self._route, batch, stamp, EntryHeader(0, producer), PROGRESS_SCHEMA
+            )
         ]

@@ -35,7 +35,7 @@ def _range_of(rows: list[Row], outbox: int, last_part: int) -> EntryRows:
 
 
 class EntryWriter:
-    """Writes for one outbox. Each method makes one attempt, and raises the errors of `DurableLog.store`."""
+    """Writes for one outbox. Each method makes one attempt, and raises the errors of `EntryStore.store`."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class EntryWriter:
         if (announcements := self._announcements) is not None:
             self._require_current_key()
             if frames := announcements.begin(last_row):
-                await self._log.store(self._route, pack(frames), 0, declared)
+                await self._log.entry_store.store(self._route, pack(frames), 0, declared)
             announcements.is_announced = True
             await self._log.outboxes.backlogs.wait(declared.generation if is_refill else "")
 
@@ -101,7 +101,7 @@ class EntryWriter:
         if (announcements := self._announcements) is not None and 0 < announcements.last_row <= last_row:
             self._require_current_key()
             if frames := announcements.end():
-                await self._log.store(self._route, pack(frames), 0, declared)
+                await self._log.entry_store.store(self._route, pack(frames), 0, declared)
             announcements.record_sent(last_row, 0, 0, has_stated=False)
 
     async def store(self, rows: list[Row], declared: DeclareResponse) -> list[tuple[int, bytes]]:
@@ -118,10 +118,12 @@ class EntryWriter:
         )
         if len(entries) > 1:
             # Else each attempt at the quota would fill the room that has become free with the first part.
-            await self._log.require_room(self._route, [len(data) for data, _ in entries])
+            await self._log.entry_store.require_room(self._route, [len(data) for data, _ in entries])
 
         async def store() -> list[tuple[int, bytes]]:
-            send = partial(self._log.store, self._route, is_refill=rows[-1].number <= self.refill_until)
+            send = partial(
+                self._log.entry_store.store, self._route, is_refill=rows[-1].number <= self.refill_until
+            )
             labelled = _range_of(rows, self._outbox.rows.id, len(entries) - 1)
             return [
                 await send(*entry, declared, rows=labelled._replace(part=part) if part else labelled)
@@ -142,7 +144,11 @@ class EntryWriter:
         log = self._log
         route = self._route
         is_outdated = route.secrecy == "none" and log.secrecy.policy_epoch < self._policy_epoch
-        if is_outdated or log.stamp(route) is None or log.current_keys.epochs(route) < self._key_epochs:
+        if (
+            is_outdated
+            or log.sealer.stamp(route) is None
+            or log.current_keys.epochs(route) < self._key_epochs
+        ):
             log.require_ownership(route)
             log.policy_sync.request_keys()
             raise key_is_late(route)

@@ -164,13 +164,15 @@ class RouteIndexer:
         try:
             for part, summary in block.parts().items():
                 log.require_only_copy()
-                if (stamp := log.stamp(route)) is None or block.session != log.jetstream.session:
+                if (stamp := log.sealer.stamp(route)) is None or block.session != log.jetstream.session:
                     return
                 sections = Sections(1, 1, SUMMARY.encode(summary), b"")
-                frames = log.seal(route, sections, stamp, EntryHeader(), address=summary_address(route.addr))
+                frames = log.sealer.seal(
+                    route, sections, stamp, EntryHeader(), address=summary_address(route.addr)
+                )
                 if Header.parse(frames[0]).key_epochs == block.key_epochs:
-                    subject = log.subjects(block.declared).index(part, route.address)
-                    await log.store(route, pack(frames), 0, block.declared, subject)
+                    subject = log.entry_store.subjects(block.declared).index(part, route.address)
+                    await log.entry_store.store(route, pack(frames), 0, block.declared, subject)
         except MeshfoldError as error:
             _log.debug("a block of %s has no summary, so queries will scan it: %s", route.text, error)
 

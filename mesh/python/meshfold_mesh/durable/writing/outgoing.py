@@ -322,8 +322,8 @@ class DurablePublisher(Publisher):
     def _seal(self, events_max: int, rows: list[Row], writer: BatchWriter | None = None) -> int | None:
         """Encrypt one batch, and return its number of events, or None if it has to wait for keys."""
         stamp = self._next_stamp()
-        as_draft = not self._log.may_seal(self.route, stamp)
-        if as_draft and self._log.forbids_drafts(self.route):
+        as_draft = not self._log.sealer.may_seal(self.route, stamp)
+        if as_draft and self._log.sealer.forbids_drafts(self.route):
             return None
         writer = writer or self._publish_writer
         self._queue.offsets = writer.offsets

@@ -116,7 +116,7 @@ class SealingQueue:
         as_draft: bool,
         keep_open: bool,
     ) -> int:
-        """Encrypt the next batch as `DurableLog.seal` does, and add it to `rows`. Return its events.
+        """Encrypt the next batch as `BatchSealer.seal` does, and add it to `rows`. Return its events.
 
         :param describe: returns the metadata of new events, if it changes. It may add reports to `rows`
         :param keep_open: let later events join the batch, if it is small
@@ -178,7 +178,7 @@ class SealingQueue:
             )
             self.sealed_seq = batch.last_seq
         try:
-            frames = self._log.seal(
+            frames = self._log.sealer.seal(
                 self._route,
                 batch,
                 stamp,

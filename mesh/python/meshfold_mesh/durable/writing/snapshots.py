@@ -111,7 +111,7 @@ class SnapshotWriter:
         self._token = envelope.token
         self._retention = retention
         self._add = add
-        #: `DurableLog.stored_bytes` with the last snapshot, and when that was written
+        #: `EntryStore.stored_bytes` with the last snapshot, and when that was written
         self._stored_bytes = self._written_ms = 0
         #: size and key epochs of the last snapshot
         self._size_bytes = 0
@@ -131,7 +131,7 @@ class SnapshotWriter:
         Once it is confirmed, remove what it replaces from the store and the outbox.
 
         :raises TooLarge: if the values need more than an eighth of the route's size
-        :raises MeshfoldError: the same as for `LogReader.next` and `DurableLog.trim`
+        :raises MeshfoldError: the same as for `LogReader.next` and `Declarations.trim`
         """
         me = self._me
         outbox = self._outbox
@@ -140,7 +140,7 @@ class SnapshotWriter:
             return
         if self._token and not self._epochs:
             await self._queue([FENCE], self._token)
-        stored_bytes = self._log.stored_bytes[self._route.address]
+        stored_bytes = self._log.entry_store.stored_bytes[self._route.address]
         # The snapshot has the rows up to here, because they are in the store when it is read.
         replaced = await self._confirmed()
         declared = outbox.declared
@@ -159,7 +159,7 @@ class SnapshotWriter:
             await self._confirmed()
             last = log_reader.offset.stream_offset
             before_seq = (last.seq if has_history else log_reader.deduplicator.entry_seq) + 1
-            if not await self._log.trim(
+            if not await self._log.declarations.trim(
                 self._route, before_seq, declared.generation, stored_ns=last.time_ns, key_epochs=epochs
             ):
                 return
@@ -172,7 +172,7 @@ class SnapshotWriter:
         self._written_ms = me.clock.mono_ms()
 
     def _has_grown(self) -> bool:
-        new_bytes = self._log.stored_bytes[self._route.address] - self._stored_bytes
+        new_bytes = self._log.entry_store.stored_bytes[self._route.address] - self._stored_bytes
         age_s = self._retention.age_s
         is_old = age_s is not None and self._me.clock.mono_ms() - self._written_ms >= AGE_SHARE * age_s * 1000
         return new_bytes >= (1 if is_old else max(self._size_bytes, GROWTH_BYTES_MIN))
@@ -184,10 +184,11 @@ class SnapshotWriter:
 
     async def _queue(self, parts: list[Sections], token: int, last_seq: int = 0) -> int:
         """Encrypt and queue the parts of a snapshot. Return their size."""
-        while (stamp := self._log.stamp(self._route)) is None:  # noqa: ASYNC110 - until the keys are here
+        while (stamp := self._log.sealer.stamp(self._route)) is None:  # noqa: ASYNC110 - until the keys are here
             await asyncio.sleep(RETRY_S)
         sealed = [
-            self._log.seal(self._route, part, stamp, EntryHeader(token), SNAPSHOT_SCHEMA) for part in parts
+            self._log.sealer.seal(self._route, part, stamp, EntryHeader(token), SNAPSHOT_SCHEMA)
+            for part in parts
         ]
         size_bytes = sum(len(frame) + 4 for frames in sealed for frame in frames)
         limit = min(self._outbox.limit_bytes // 2, self._retention.size_bytes // 8)

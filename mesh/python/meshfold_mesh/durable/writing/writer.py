@@ -128,7 +128,7 @@ class RouteWriter:
     async def declare(self) -> DeclareResponse:
         """Declare to the voters that this node stores the route.
 
-        It raises the errors of `DurableLog.declare`.
+        It raises the errors of `Declarations.declare`.
         """
         options = self._options
         declared = await self._log.declare(
@@ -183,7 +183,7 @@ class RouteWriter:
     @property
     def awaits_key(self) -> bool:
         """Whether encryption must wait for keys that are about to arrive."""
-        return self._log.forbids_drafts(self.route) and self._log.stamp(self.route) is None
+        return self._log.sealer.forbids_drafts(self.route) and self._log.sealer.stamp(self.route) is None
 
     def seal(self, batch: Sealable, header: EntryHeader, schema_id: bytes) -> Row:
         """Add a batch to the outbox, as a draft if there is no key.
@@ -196,8 +196,8 @@ class RouteWriter:
             header = header._replace(position=self.position)
         elif header.position is not None:
             header = header._replace(position=self.stated(header.position))
-        as_draft = not self._log.may_seal(self.route, stamp)
-        frames = self._log.seal(
+        as_draft = not self._log.sealer.may_seal(self.route, stamp)
+        frames = self._log.sealer.seal(
             self.route, batch, stamp, header, schema_id, as_draft=as_draft, link=outbox.link
         )
         self.events += batch.count
@@ -252,7 +252,7 @@ class RouteWriter:
         outbox = self.outbox
         stamp = outbox.stamp = max(self._me.clock.stamp(), Stamp(outbox.stamp + 1))
         batch = progress_batch(content)
-        frames = self._log.seal(
+        frames = self._log.sealer.seal(
             self.route, batch, stamp, EntryHeader(position=self.position), PROGRESS_SCHEMA, as_draft=True
         )
         outbox.rows.set_report(Row(outbox.rows.name, outbox.last, stamp_ms(stamp), 0, pack(frames)))
@@ -269,8 +269,11 @@ class RouteWriter:
         await outbox.until(lambda: not outbox.is_full or self._committer.error or self.refusal)
         if outbox.is_full and (error := self._committer.error or self.refusal):
             raise error.with_traceback(None)
-        stamp = await self._log.wait_for_stamp(self.route)
-        self.add(self._log.seal(self.route, batch, stamp, envelope, schema_id, link=outbox.link), batch.count)
+        stamp = await self._log.sealer.wait_for_stamp(self.route)
+        self.add(
+            self._log.sealer.seal(self.route, batch, stamp, envelope, schema_id, link=outbox.link),
+            batch.count,
+        )
         last = outbox.last
         await outbox.until(lambda: outbox.sent >= last or self.refusal)
         if outbox.sent < last and (error := self.refusal):

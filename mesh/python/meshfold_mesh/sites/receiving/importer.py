@@ -160,7 +160,7 @@ class ChannelImporter:
     async def run(self, working: Callable[[], None]) -> None:
         """Store bundles until cancelled.
 
-        Raises the same errors as `DurableLog.declare`, `DurableLog.store_with_retries` and
+        Raises the same errors as `Declarations.declare`, `EntryStore.store_with_retries` and
         `StatementHandlers.record`.
 
         :param working: a progress callback, called after each step
@@ -209,7 +209,7 @@ class ChannelImporter:
         last_seq = self._replaced_seq
         self._replaced_seq = 0
         with contextlib.suppress(*TRANSIENT):
-            if await self._log.trim(self.mirror, last_seq + 1, contents.generation):
+            if await self._log.declarations.trim(self.mirror, last_seq + 1, contents.generation):
                 self._released_seq = last_seq
                 if self._channel.skips_values:
                     contents.lost = 0
@@ -314,7 +314,7 @@ class ChannelImporter:
     ) -> None:
         channel = self._channel
         progress = self._progress
-        await self._log.wait_for_stamp(self.mirror)
+        await self._log.sealer.wait_for_stamp(self.mirror)
         async with progress.lock(channel):
             own = StoredUntil(channel.done, channel.position, channel.owed)
             statement = progress.statement(channel, own, is_full=True)
@@ -339,7 +339,7 @@ class ChannelImporter:
         if has_overtaken:
             own = StoredUntil(channel.done, channel.position, owed)
         # The other routes must not wait for the keys of this one.
-        await self._log.wait_for_stamp(self.mirror)
+        await self._log.sealer.wait_for_stamp(self.mirror)
         async with progress.lock(channel):
             statement = progress.statement(channel, own, is_full=False)
             try:
@@ -372,11 +372,11 @@ class ChannelImporter:
         """Store a batch, and return the numbers of its entries."""
         log = self._log
         seqs: list[int] = []
-        stamp = await log.wait_for_stamp(self.mirror)
+        stamp = await log.sealer.wait_for_stamp(self.mirror)
         schema_id = None if batch.count else PROGRESS_SCHEMA
         header = EntryHeader(0, producer_id)
-        for frames in fill_entries(log.seal(self.mirror, batch, stamp, header, schema_id)):
-            seq, digest = await log.store_with_retries(self.mirror, frames, declared)
+        for frames in fill_entries(log.sealer.seal(self.mirror, batch, stamp, header, schema_id)):
+            seq, digest = await log.entry_store.store_with_retries(self.mirror, frames, declared)
             self._track(seq, digest)
             seqs.append(seq)
         return seqs

@@ -107,7 +107,7 @@ class FrameCollector:
         self._trust = trust
         self._sealing = sealing
         self._refusals = refusals
-        self.entries = log.entries([route], offset)
+        self.entries = log.readers.entries([route], offset)
         self._numbering = Deduplicator(offset, refusals.reject, ReaderSettings(lasting=True))
         self._missing = MissingEvents(offset, [route])
         self._following: FollowResponse | None = None

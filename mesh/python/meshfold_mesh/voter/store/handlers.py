@@ -341,7 +341,7 @@ class StoreHandlers:
         self._groups.due.set()
 
     async def declare(self, sender: Identity, query: DeclareRoute) -> DeclareResponse:
-        """Handle `durable_declare`. See `DurableLog.declare`."""
+        """Handle `durable_declare`. See `Declarations.declare`."""
         async with self._declaring.slot(self._me.budgets.party_of(sender.name)):
             await self._request_work.acquire(sender, work_of(query.description))
             return await self._declare(sender, query)
