@@ -174,6 +174,7 @@ fix: bootstrap
 	$(BIN)/python -m tools.examples
 	$(BIN)/python -m tools.commands
 	$(BIN)/python -m tools.call_table
+	$(BIN)/python -m tools.limits
 	$(BIN)/python -m tools.template_page
 	cargo fmt --all
 	cargo clippy --quiet --fix --allow-dirty --allow-staged --workspace --all-targets

@@ -123,6 +123,7 @@ nav:
   - Reference:
       - reference/glossary.md
       - reference/platforms.md
+      - reference/limits.md
       - reference/commands.md
       - reference/settings.md
       - reference/chart-values.md

@@ -4,7 +4,7 @@ Optional fields are omitted instead of null, which client generators handle best
 """
 
 from datetime import datetime
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -40,10 +40,13 @@ __all__ = (
     "WriteResponse",
 )
 
+KEY_CHARS_MAX: Final = 1024
+EVENTS_MAX: Final = 1000
+
 _Value = Annotated[Any, Meta(description="A value that matches the JSON Schema of the route.")]
-_Key = Annotated[str, Meta(max_length=1024, description="The key, such as the name of a tag.")]
+_Key = Annotated[str, Meta(max_length=KEY_CHARS_MAX, description="The key, such as the name of a tag.")]
 _Device = Annotated[
-    str, Meta(min_length=1, max_length=1024, description="The device that an event is about.")
+    str, Meta(min_length=1, max_length=KEY_CHARS_MAX, description="The device that an event is about.")
 ]
 _Time = Annotated[datetime, Meta(tz=True, description="An event time, as in RFC 3339.")]
 _TimeText = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
@@ -103,7 +106,7 @@ class NewEvent(_Input):
 class PublishRequest(_Input):
     """A batch of events. With `producer` and `sequence`, it is safe to retry on any API node."""
 
-    events: Annotated[list[NewEvent], Meta(min_length=1, max_length=1000)]
+    events: Annotated[list[NewEvent], Meta(min_length=1, max_length=EVENTS_MAX)]
     producer: (
         Annotated[
             str, Meta(min_length=1, max_length=128, description="A new UUID for each run of the client.")
