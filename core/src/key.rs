@@ -8,6 +8,9 @@
 //! | `d` | `k` | `␟d␟k` |
 //!
 //! `␟` is U+001F. A device is not empty, and does not contain it. Every text is a valid full key.
+//!
+//! With one text, every table of states is per device and key without knowing it, so a new stage cannot forget the
+//! device.
 
 use std::sync::Arc;
 

@@ -3,6 +3,9 @@
 //! Most events between operators have a value, one parent of the same graph, and no other field. As long as nobody
 //! reads such an event, its lightweight form stands for it. The event that is made from it later is the same in every
 //! field.
+//!
+//! An event with a key, several parents, a remote cause or a recorded trace has no such form, because those fields
+//! need allocations.
 
 use std::sync::Arc;
 

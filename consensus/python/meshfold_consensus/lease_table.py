@@ -8,6 +8,9 @@ Invariants:
 - A retried campaign with the claim that holds the lease gets the same token, because the first response may
   have been lost.
 - After a step-down, the former leader cannot campaign for a short time, so that another node can win.
+
+All elections share the one control log. A key with a time to live at the broker would have to trust the
+broker, and a Raft group for each election would multiply the traffic.
 """
 
 from collections.abc import Generator

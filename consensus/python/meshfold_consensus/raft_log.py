@@ -10,7 +10,8 @@ If the disk fails in a way that leaves its content unknown, the voter stops perm
 error, and the voter must be restarted.
 
 A single voter is a group of one and forms its own majority. It needs no ticks, waits for its disk without a
-timeout, and can still serve reads while the disk is full.
+timeout, and can still serve reads while the disk is full. A simpler log for that case would need a second
+layout of files and a converter, and the tests of a laptop would no longer test a plant.
 """
 
 import asyncio

@@ -6,6 +6,8 @@ before anything is modified or repaired.
 A folder's version is stored in its `format-version` file and applies to all contents that have no version of
 their own. A folder without that file is new. Increment a version whenever the current code would misread what
 the new code writes. `check` must then also accept the versions of earlier releases, from format level 3 on.
+The check comes first because an older program mistakes a newer file for a damaged one, and repairs it by
+discarding data.
 """
 
 import os

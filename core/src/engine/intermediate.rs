@@ -3,6 +3,9 @@
 //! Their events exist only in memory, so a stored result must not name them as its parents. An intermediate event is
 //! therefore replaced by its own parents when it enters an operator (see `Item::enter`). State and checkpoints then
 //! refer only to inputs and stored outputs, and a result needs no lookup.
+//!
+//! Replacing them only when an output is stored would be too late, because a route has discarded most events of a
+//! window by then.
 
 use std::collections::HashSet;
 use std::sync::Arc;

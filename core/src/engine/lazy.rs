@@ -4,6 +4,9 @@
 //! result that waits in a checkpoint or a dead letter can be opened after a restart. Other nodes send only the first
 //! part, which is looked up here. Permission to read a route therefore gives access only to the payloads that were
 //! forwarded there.
+//!
+//! Readers do not follow the origin themselves, because a forwarding node could then make them open and republish
+//! any payload that they may read.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

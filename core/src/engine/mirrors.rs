@@ -2,6 +2,8 @@
 //!
 //! An event has the same id at every site, so its id has the tag of its route at home. The mirrors of many sites, and a
 //! route of this site, can share that tag. `Extra::mirror` says which of them has the event.
+//!
+//! With the mirror's tag in an id, parents and spans would have to be translated at each link.
 
 use std::sync::Arc;
 

@@ -2,6 +2,9 @@
 //!
 //! Such an event keeps its id, so it names the route on which it was published. It also keeps its key. The names that
 //! fill the placeholders become its device, also on a route of other sites, such as `engine/fuel/used@{site}`.
+//!
+//! A fleet thus has one offset, and a route that appears later cannot be missed. On one route with keys, each
+//! device could speak for every other one.
 
 use std::sync::Arc;
 

@@ -7,6 +7,9 @@
 //! - A rollback restores the operators, the numbers and the retained events of routes, the counters, and the taps.
 //! - Its cost follows the number of operators and what the step has changed, not the number of keys or routes.
 //! - After the turn in which something has failed, no further pushed event or result begins a turn.
+//!
+//! Restarting from the last checkpoint would cost as much as the state is large, and live inputs cannot be read
+//! again. A replay would call functions again, whose results might differ from those that were sent.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
 //! Connects the spans of events and stages to their causes.
+//!
+//! A result continues the trace of one input, for a window the one that arrived last, so a corrected total is in
+//! the trace of the late reading. A new trace would break at each window, and preferring a sampled input would make
+//! the causality depend on telemetry settings.
 
 use std::sync::Arc;
 

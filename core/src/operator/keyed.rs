@@ -3,6 +3,9 @@
 //! If there is then no room for a new key, the state of the key that was silent for the longest time is evicted. If an
 //! evicted key returns, it starts with a new state, and its next result is tainted. With several producers, `shares.rs`
 //! decides whose key that is.
+//!
+//! The maximum has no default, because evicting keys would change results on the day on which a table has grown,
+//! long after the tests.
 
 mod changes;
 mod shares;

@@ -12,6 +12,9 @@
 //! - No clock decides what is late or final. Only the items, the progress reports and their times of storage do.
 //! - The work for an item does not grow with the number of origins or keys, but for the depth of a few trees.
 //! - A stage takes all keys that are due before it passes progress on, and before it takes the next item.
+//!
+//! The watermark of an origin is one nanosecond before its latest time, less the out-of-orderness. Otherwise the
+//! first of several events with equal times would make the others late.
 
 mod clock;
 mod coverage;

@@ -1,6 +1,7 @@
 """A loopback TCP relay that restricts a library to the servers that `Effects` allows.
 
 FFmpeg and Chromium follow redirects and links on their own, so checking only the first address is not enough.
+The request hooks of Playwright miss redirects and some connections, and a firewall for each actor needs root.
 """
 
 import contextlib

@@ -4,6 +4,8 @@ Each key is a separate stream. Its state is part of the actor's state, so it sur
 failover. The state is reset when the stream has a gap or changes its format, and when the parameters change.
 Results then have the taint DELIVERY_DROPPED for as long as the missing data would have affected them. In the
 same way, results inherit the taints and labels of each input event for as long as it affects them.
+
+Gaps are found from the records themselves, because each connection numbers its events anew.
 """
 
 import functools

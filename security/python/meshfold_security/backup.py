@@ -2,7 +2,9 @@
 
 The backup key is an X25519 key derived from the root key. Voters have only its public half, signed by the
 root. A voter encrypts a backup to that key with HPKE and signs the result with its issuer. Because the root
-has certified that issuer, the root key is enough to both verify and decrypt a backup.
+has certified that issuer, the root key is enough to both verify and decrypt a backup. No host therefore needs
+the root key. A majority does not sign a backup, because there would be none while the voters cannot decide,
+which is when it matters.
 """
 
 from typing import Final

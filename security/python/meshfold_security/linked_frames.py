@@ -6,6 +6,8 @@ Each frame still has its own signature for readers that receive it alone.
 
 Invariant: no content of a frame is returned unless a valid signature of its sender covers the frame, either
 directly or through the links.
+
+Verifying signatures in batches would be only twice as fast.
 """
 
 # The methods that return unverified content are private to this module.

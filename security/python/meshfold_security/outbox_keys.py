@@ -9,6 +9,8 @@ Invariants:
 - The keys are saved encrypted to the node's wrapping key. Shredding replaces that key, so earlier copies on
   the disk become unreadable.
 - A key of a shredded epoch is neither used nor saved.
+
+Old key packets are not kept instead, because they open every route that the node was granted.
 """
 
 import contextlib

@@ -2,7 +2,9 @@
 
 Most event frames differ from their predecessor only in counters, timestamp and lengths. After a frame has
 passed every check, its keys are cached together with the remaining header fields. A later frame with the same
-fields needs no key or epoch lookup. Its signature and authentication tags are still verified.
+fields needs no key or epoch lookup. Its signature and authentication tags are still verified. So are its
+member, grant, incarnation, policy, time and replay window: trusting those checks for a while would delay a
+revocation.
 """
 
 import struct

@@ -2,6 +2,7 @@
 
 A rule that has been removed stays in the policy, with the policy epoch at which it ended. Each frame names
 the policy epoch of its writer, so what was stored under the rule remains readable, without comparing clocks.
+A capability in the writer's grant would not do, because grants have no history.
 """
 
 import struct

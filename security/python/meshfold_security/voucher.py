@@ -7,7 +7,9 @@ sizes in bytes:
     statement (MessagePack) | signature 64 | HPKE box 112
 
 A voucher carries the route's keys instead of the subkeys, so that the reader computes the commitments itself.
-An attacker who could choose a commitment could get a signed ciphertext decrypted under a different key.
+An attacker who could choose a commitment could get a signed ciphertext decrypted under a different key. The
+endpoints of a link get no payload keys, because they face another organisation and keep a journal on disk. A
+secret that both sites share would open every journal for ever.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,6 +1,8 @@
 """The worker that runs an actor in threads.
 
-A thread cannot be interrupted, so one that exceeds its deadline is abandoned.
+A thread cannot be interrupted, so one that exceeds its deadline is abandoned. A thread leases one tick at a
+time. The ticks of a batch could not go to a free worker if one of them is slow, and nobody would settle their
+results meanwhile.
 """
 
 import threading

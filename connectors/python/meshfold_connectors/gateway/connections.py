@@ -4,6 +4,9 @@ A connector class lists in `connection_settings` the parameters that decide wher
 protocol and login, and what it sends besides its own read requests.
 
 Invariant: a file that names a connection sets none of them, and neither does a file of the rules.
+
+A list of allowed servers would not be enough: a file that chooses the protocol can turn a read request into a
+write, and one that chooses the header of a token can have the server repeat it.
 """
 
 import contextlib

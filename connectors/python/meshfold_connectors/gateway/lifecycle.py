@@ -5,6 +5,9 @@ so such a change restarts the node within the same process.
 
 Invariant: if a version cannot run, the previous version keeps running, and the node reports a problem. This
 also holds across restarts, because every version that runs is saved in the node's folder.
+
+The saved version starts only if the file is rejected. Otherwise the events that have waited would go through
+a version that was replaced.
 """
 
 import asyncio

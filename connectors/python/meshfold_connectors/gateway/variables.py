@@ -1,6 +1,7 @@
 """Replaces `{self}` and `${NAME}` in the string values of a gateway file.
 
-That happens after parsing, so the value of a variable cannot change the structure of the file.
+That happens after parsing, so the value of a variable cannot change the structure of the file. The values
+never come from the environment, because a file could then send a secret as a topic.
 """
 
 import json

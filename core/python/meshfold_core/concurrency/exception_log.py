@@ -1,6 +1,8 @@
 """A bounded log of recent non-fatal exceptions and their tracebacks.
 
-Only strings are stored, because an exception's frames would keep their local variables alive.
+Only strings are stored, because an exception's frames would keep their local variables alive. They can quote
+a value of any route, so a node returns them only on request, to a member that may read all routes or
+administer the mesh.
 """
 
 import traceback

@@ -8,6 +8,9 @@ Invariants:
 
 - A history is immutable. Its events keep their ids, keys, parents and taints, even in a file.
 - Events are presented in timestamp order. Operators receive them in storage order, as they did in production.
+
+Its file is not encrypted, so that a test can open it without a mesh. A gap is no error, because nearly every
+route with a retention has lost its beginning.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -8,7 +8,7 @@ The owner, family and stream may each be a **placeholder** such as `{vehicle}`, 
 position.
 
 A route of a **remote site** is in the `site` layer, with the site's name in place of the variant:
-`engine/fuel/used@oslo`.
+`engine/fuel/used@oslo`. So readers, grants and formats need nothing of their own for sites.
 """
 
 import hashlib

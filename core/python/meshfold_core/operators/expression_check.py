@@ -1,4 +1,8 @@
-"""Static type checking of expressions, and their adaptation to the types that they read."""
+"""Static type checking of expressions, and their adaptation to the types that they read.
+
+An expression is rejected if its result on JSON could differ from Python's. That includes arithmetic on
+decimals, for which the engine would need Python's context and rounding.
+"""
 
 import datetime
 import enum

@@ -1,7 +1,9 @@
 """The string syntax of expressions, which is a subset of Python.
 
 `parse` and `unparse` convert between strings and the engine's JSON form. Python's parser is used only to
-build a syntax tree, and the string is never executed.
+build a syntax tree, and the string is never executed. The syntax has no loops and no bindings, so an
+expression's length and the size of the value bound its cost. CEL or JSONata would bring a second set of rules
+for numbers.
 """
 
 import ast

@@ -10,6 +10,9 @@ Invariants:
 - A failed timer is kept and retried. Later timers of the same key wait for it, but other keys and values do
   not. After a savepoint the timer is removed instead, because the consumer retries the whole step.
 - A key with a timer does not expire. Only `keys_max` evicts it.
+
+If the states were bytes in the engine, each call would decode and encode one. An expiry by the wall clock
+would give other results in a replay.
 """
 
 from collections.abc import Callable, Iterable

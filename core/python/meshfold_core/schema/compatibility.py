@@ -2,7 +2,8 @@
 
 Events are converted when they enter the reader's graph, so everything downstream sees a single schema. A
 compatible schema is converted automatically (`meshfold_core.schema.changes`). Any other schema must be
-registered with `Schema.accepts`, or be compatible with one that is.
+registered with `Schema.accepts`, or be compatible with one that is. Descriptors are compared, because JSON
+with a renamed field or another unit decodes without an error.
 """
 
 from collections.abc import Callable, Iterable

@@ -4,6 +4,9 @@ A value is the length of its header (4 bytes, little-endian), the header, and th
 order. The header is MessagePack: a list of the shapes, and a map of the plain fields. Tensors are ordered by
 their names. Zeros before each tensor align it to 16 bytes. In a value with 64 KiB of numbers or more, the
 first is aligned to 256, so that `empty_tensor` can leave room for the header before it is known.
+
+Arrow's tensors would make pyarrow a dependency of every camera. Only an array from `empty_tensor` is taken
+over without a copy, because the owner of any other could continue writing to it.
 """
 
 import dataclasses

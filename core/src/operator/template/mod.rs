@@ -4,6 +4,8 @@
 //! common: it checks inputs, sends the results of a tick together or not at all, waits for credit, and reports
 //! failures. Most templates are only a list of expressions (`formulas`). The catalog itself, with ports and parameters,
 //! is in Python: `meshfold_actors.templates`.
+//!
+//! With an operator for each template, each would have to get credit and atomic ticks right again.
 
 mod collect;
 mod decode;

@@ -1,4 +1,7 @@
 //! Schedules in the form of crontab(5), with an optional first field for seconds.
+//!
+//! No library parses them, because the rules for skipped times and for clocks that are set must follow our time
+//! zones.
 
 use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};

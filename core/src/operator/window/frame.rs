@@ -2,6 +2,9 @@
 //!
 //! In the engine, a window is identified by its last ns, which is also the time of its result. So `end` means that ns
 //! here, and `begin` the last ns before the window.
+//!
+//! With its start as its time, a result would be late for the next stage. There is no option to include the end
+//! instead: a roll-up that mixes both conventions books results in the wrong period, without any error.
 
 use std::cell::Cell;
 

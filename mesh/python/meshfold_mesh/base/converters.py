@@ -1,6 +1,7 @@
 """Converts values from the schemas of other nodes to the schema of a local route.
 
-Other nodes identify a schema by its id, and can add its description.
+Other nodes identify a schema by its id, and can add its description. A frame usually has only the id, because
+the description can be larger than the event.
 """
 
 from functools import partial

@@ -1,7 +1,9 @@
 """The offset that a sink's peer stores with the events of a call.
 
 It is large if the route has many producers. So the offset of a call is usually that of the call before it,
-followed by a layer with the producers that have moved. A peer may store it whole, or append that layer.
+followed by a layer with the producers that have moved. A peer may store it whole, or append that layer. Only
+the peer can commit data and offset atomically. A unique key alone would prevent duplicates, but nothing would
+write again what a restore of the peer has lost.
 """
 
 import hashlib

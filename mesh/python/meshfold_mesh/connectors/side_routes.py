@@ -1,4 +1,8 @@
-"""The two companion routes of a source: one for the quality of its tags, and one for rejected records."""
+"""The two companion routes of a source: one for the quality of its tags, and one for rejected records.
+
+Only good readings are events of the source's own route. With the quality as a taint or a field, a reader that
+forgets to check it would compute with the last value of a dead sensor.
+"""
 
 from dataclasses import dataclass, replace
 from functools import cache

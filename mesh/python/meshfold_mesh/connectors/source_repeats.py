@@ -1,7 +1,8 @@
 """`SourceRepeats`: omits the readings of a replaying source that `EarlierRuns` have stored.
 
 Each event is stored with a digest of its offset and its time, and only an equal digest drops a reading. One
-that may be a repeat, and cannot be identified, is published with a gap.
+that may be a repeat, and cannot be identified, is published with a gap. Omitting by event time, or up to the
+highest offset, would let one false event of a stolen node suppress readings that were never stored.
 """
 
 from typing import Final

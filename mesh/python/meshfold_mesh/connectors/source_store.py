@@ -2,6 +2,9 @@
 
 Invariant: one transaction contains the events of a group of readings on all three routes, their offset, and
 their ids. None of those events is sent before the transaction commits.
+
+The actors of a gateway are not part of it, but read the outbox as a consumer. Otherwise each read would write
+their states, and a retry would stall the source.
 """
 
 import asyncio

@@ -1,5 +1,8 @@
 """Applies an operator's commands to a checkpoint, for all kinds of consumers.
 
+A skip, a seek or a rewind waits in the control log until a checkpoint has its id. Dead letters are not at the
+voters, because they have payloads, and must change in the same write as the offset.
+
 This module uses no network and no clock.
 """
 

@@ -8,7 +8,8 @@ Invariant: any exception while a value is converted or decoded makes that value 
 its producer. So is a lazy payload, unless the reader's route declares them. An invalid value never enters a
 graph.
 
-A call that raises has delivered nothing. The reader decides what happens to the batch.
+A call that raises has delivered nothing. The reader decides what happens to the batch. Validation at the
+producer is not enough: a reader cannot trust it, and its type may be stricter.
 """
 
 from collections.abc import Sequence

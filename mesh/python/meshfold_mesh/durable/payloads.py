@@ -2,7 +2,8 @@
 
 Each chunk is one encrypted frame on a separate subject, which readers of the route's events do not receive.
 To fetch a chunk, a reader sends a request to a voter, which checks the grant and has the broker deliver the
-chunk to the reader.
+chunk to the reader. JetStream's object store would need permissions for its API, and cannot read by range.
+With a second route for the chunks, every grant would have to name it, and shredding would miss it.
 """
 
 import asyncio

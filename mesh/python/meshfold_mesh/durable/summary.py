@@ -1,7 +1,8 @@
 """`BlockSummary`: the index record of a block, which is a run of consecutive entries of one writer.
 
 It is a zone map (Moerkotte, "Small Materialized Aggregates", VLDB 1998): it lets a query skip the block.
-docs/reference/wire.md describes the format.
+docs/reference/wire.md describes the format. A summary lists its keys, because a Bloom filter cannot be
+enumerated for the latest value of every key.
 """
 
 import hashlib

@@ -5,7 +5,8 @@ more events and bytes it accepts. The values are absolute, so a lost or duplicat
 route may send as much as its slowest reader accepts. Readers that apply no backpressure send no credit.
 
 A reader resends its credit after each heartbeat of the producer. A reader that misses several heartbeats no
-longer limits the route.
+longer limits the route. All readers get the same frames: with a subject for each, the producer would encrypt
+and sign each frame once for each reader.
 """
 
 from bisect import bisect_right

@@ -4,6 +4,8 @@ A node keeps its last complete key packet in the file `keys`, still encrypted fo
 with the time at which a voter last confirmed the policy: wall clock in ms 8 | key packet
 
 The later packets, which have only the keys that have changed, follow each other in the file `key-updates`.
+The period is in the signed policy and not in a node's settings, because an operator has to know how long a
+revocation can take. After a restart, only the wall clock says how much of it has passed.
 """
 
 import contextlib

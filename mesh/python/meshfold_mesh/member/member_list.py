@@ -1,7 +1,9 @@
 """The member list, which a voter publishes and other nodes replicate.
 
 Each change gets the next version, and only the last change of each member is retained. The changes since
-version 0 are therefore the whole list.
+version 0 are therefore the whole list. Only nodes that need it fetch it, so the others pay nothing for starts
+and stops. One voter signs it, because `meshfold status` needs it most when there is no majority. It gives no
+permissions.
 """
 
 import os

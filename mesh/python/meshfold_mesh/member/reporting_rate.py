@@ -5,6 +5,8 @@ offline for long is probably on a metered link. Unless something needs the fast 
 rate**: heartbeats and confirmations of the policy once a minute, and routine queries every ten minutes.
 Changes of the policy, keys, requests and problems arrive at once at both rates. A node with the low rate
 runs its periodic checks only every `LOW_RATE_CHECK_S`.
+
+The low rate is not the default for all nodes, because calls fail over, and credit expires, by heartbeats.
 """
 
 from collections.abc import Callable

@@ -6,7 +6,8 @@ that it has needed a key for, and the voters send their new keys with each rotat
 
 One query names at most `NAMED_ROUTES_MAX` routes. A node that needs more sends several queries, and retains
 the keys of the routes that it no longer names. If one of those keys is missing, a rotation has happened, so
-the node requests all of them again.
+the node requests all of them again. A capability for each matching route would make grants grow with the
+fleet.
 """
 
 from collections.abc import Callable

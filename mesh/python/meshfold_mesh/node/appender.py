@@ -6,6 +6,9 @@ duplicate. No writer needs state for this. The producers of a token belong to a 
 retries can go to another node. Readers would also drop other events with the same numbers, so a batch is
 compared with those that the node remembers, and otherwise with the store. The voters keep each producer's
 highest number, because readers remember it for longer than the store.
+
+Readers deduplicate because a route has no leader that could, and JetStream's `Nats-Msg-Id` covers only a
+window of time.
 """
 
 import asyncio

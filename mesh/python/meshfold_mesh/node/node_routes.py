@@ -1,6 +1,8 @@
 """`NodeRoutes`: shares, reads, publishes and streams the routes of a node.
 
-`publish` and `stream` create their bridges on first use, from the declaration of the route alone.
+`publish` and `stream` create their bridges on first use, from the declaration of the route alone. No call has
+options for the storage of a route: if each end chose for itself, a plain read of a durable route would
+silently be at most once. Nor are the voters asked, so a node can publish before it has reached them.
 """
 
 import asyncio

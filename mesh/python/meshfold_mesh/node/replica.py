@@ -5,6 +5,10 @@ also runs the handlers (see `replica_consumers.py`), and one recovers the outbox
 does so by briefly starting each of them as a node (a **visit**) until its outbox has been sent.
 
 Invariant: only one process at a time uses a folder, because every node locks its folder while it runs.
+
+Each replica has its own keys, because replay windows, nonces and the detection of clones rely on one process
+for each key. A file lock chooses the one with the handlers, because an election would stop without the
+voters.
 """
 
 import asyncio

@@ -8,7 +8,8 @@
 
 A message names at most a page of routes. The others follow at once as changes, and the heartbeat counts when
 all have arrived. A recipient that cannot apply a delta, because it has just started or lost a message,
-requests a whole heartbeat.
+requests a whole heartbeat. Any number of recipients can check a pulse with one hash. With a MAC, a voter
+would send a different message to every node.
 """
 
 from dataclasses import dataclass, field

@@ -1,8 +1,9 @@
 """The declaration of a command that one node sends to another.
 
 Requests and responses are written at the mesh's format level. Unknown fields are ignored in responses and in
-queries. A request that changes the mesh is rejected if it has an unknown field, because that field might
-have restricted the change.
+queries. A request that changes the mesh is rejected if it has an unknown field, because that field might have
+restricted the change. A call that is not safe to retry is sent again only after an error that proves that it
+was not executed. Ids would make all calls idempotent, but cost an entry in the control log each.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,8 @@
 """Derives problems from the reports of nodes.
 
-Only this module and `consumer_findings` decide what counts as a problem.
+Only this module and `consumer_findings` decide what counts as a problem. Otherwise the tools would disagree.
+A problem that follows from a monotonic counter, or that clears by itself, is only a warning, because one
+exception would fail `status` until its node restarts.
 """
 
 import shlex

@@ -1,6 +1,7 @@
 """Limits on the routes of a node, and pagination of route lists.
 
-No message grows with the number of routes, because every list of routes is sent in pages.
+No message grows with the number of routes, because every list of routes is sent in pages. NATS limits a
+message to 1 MiB. Cutting a whole list into chunks would still encode and send all of it for each new route.
 """
 
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,8 @@
 """The client side of calls: finds the servers, picks the least loaded one, and returns its response.
 
 A request is retried only if its function has not run. Either the server confirms that, or the broker does
-when the server is not connected. The calls of one turn of the event loop share a message to each server.
+when the server is not connected. The calls of one turn of the event loop share a message to each server. The
+caller chooses the server instead of a queue group at the broker, because it has to encrypt for that server.
 """
 
 import asyncio

@@ -1,7 +1,9 @@
 """The gateway files that the rules assign to roles, and the variables for them.
 
 An exact name in `[nodes]` or `[variables]` takes precedence over a name with `*`. Any other overlap is an
-error, so the order of the file never matters.
+error, so the order of the file never matters. A file and its permissions change together, so they share one
+revision, whose digests are in the signed policy. The readers of a durable route with the files could not tell
+an old revision from the newest after the broker has lost data.
 """
 
 import math

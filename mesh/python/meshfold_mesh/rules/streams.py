@@ -1,4 +1,8 @@
-"""The table `[streams]`, which gives patterns of durable routes a JetStream stream of their own."""
+"""The table `[streams]`, which gives patterns of durable routes a JetStream stream of their own.
+
+A reader reads one stream, because the order of a merge would depend on clocks, and a replay could give other
+results. A stored route never moves, because offsets, cut-offs and the index refer to its sequence numbers.
+"""
 
 import re
 from collections.abc import Collection

@@ -1,4 +1,8 @@
-"""Serves the keys of past epochs, one route and epoch at a time."""
+"""Serves the keys of past epochs, one route and epoch at a time.
+
+Key packets have only current and announced keys, because a packet with all earlier ones would grow with each
+rotation. A node cannot keep them itself: one that was offline has never had those in between.
+"""
 
 from typing import Final
 

@@ -1,4 +1,8 @@
-"""One-time login links, and the browser sessions that they create."""
+"""One-time login links, and the browser sessions that they create.
+
+A browser sends its key in a header. It would send a cookie to every port of the host, and so to any other
+local server.
+"""
 
 import hashlib
 import secrets

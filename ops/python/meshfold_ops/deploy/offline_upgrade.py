@@ -2,7 +2,9 @@
 
 A backup is a plain copy beside its original, so a rollback only renames it. It gets its name when it is
 complete and on disk, and nothing is changed before all backups have their names. So a run may end at any
-point, and the next one completes it.
+point, and the next one completes it. Stored events are not rewritten, because only their producers can sign
+them. The nodes of both releases ignore each other's messages, so a device of 0.4 keeps recording instead of
+stopping at a level that it does not know.
 """
 
 import contextlib

@@ -1,4 +1,9 @@
-"""Generates the systemd units of a host, and the configuration of a NATS cluster."""
+"""Generates the systemd units of a host, and the configuration of a NATS cluster.
+
+Each unit has its own system user, so that neither the server nor an app can read the voter's keys. With
+`DynamicUser=`, an operator could not run commands as the voter. With one user and `InaccessiblePaths=`,
+processes could reach each other's files through `/proc`.
+"""
 
 import json
 import re

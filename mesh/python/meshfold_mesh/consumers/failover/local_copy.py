@@ -1,4 +1,9 @@
-"""A copy of a task's last commits on disk of the node that wrote them, in case the broker loses them."""
+"""A copy of a task's last commits on disk of the node that wrote them, in case the broker loses them.
+
+A power failure stops the broker and the nodes together, so memory is not enough. The copy is written before
+the outputs are published: otherwise new outputs could get the numbers of published ones after a crash. It is
+no outbox, because a refill changes the order of records, which decides who is fenced.
+"""
 
 import asyncio
 from collections import deque

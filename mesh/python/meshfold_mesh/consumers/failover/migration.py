@@ -14,6 +14,9 @@ Invariants:
 - No task runs from a disk with a marker, or from a changelog with a fence. A task therefore never runs in
   both places, wherever the migration was interrupted.
 - A checkpoint is removed only after an equal or newer one is stored in the other place.
+
+A migration needs no command, which a deploy or its rollback could forget. The marker is on the disk because a
+consumer that never had failover must start without a voter.
 """
 
 import asyncio

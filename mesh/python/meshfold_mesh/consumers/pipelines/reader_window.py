@@ -5,7 +5,9 @@ could corrupt.
 
 A task reads all of its inputs in a single order. While it waits for one reader, it therefore blocks all of
 its producers, and nodes could deadlock in a cycle. Each response lists the nodes that the reader is waiting
-for. A producer that finds itself in that list opens its window, and the broker buffers the events.
+for. A producer that finds itself in that list opens its window, and the broker buffers the events. Neither
+the acknowledgements of consumers nor the credit of live bridges would do: the former stop at the first gap,
+and the latter ends when a reader is offline.
 """
 
 import asyncio

@@ -3,7 +3,9 @@
 A job is *waiting* until `take` hands it to the user's code, and *running* after that. Each request reports
 all tickets of both kinds, so the host sends exactly the jobs that this consumer is missing, and lists the
 leases that it has ended. The host never ends the lease of a responsive consumer, so `release_overdue` returns
-the jobs that nobody is working on.
+the jobs that nobody is working on. Only a running job uses up an attempt. Its start is committed beforehand
+only if the job is doubtful, after its consumer fell silent, because committing every start would double the
+cost of a job.
 """
 
 import threading

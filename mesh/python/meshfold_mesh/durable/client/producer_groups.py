@@ -1,4 +1,9 @@
-"""Joins producer groups as a writer, and checks the groups of other writers as a reader."""
+"""Joins producer groups as a writer, and checks the groups of other writers as a reader.
+
+Readers drop duplicates by producer id, so whoever can use an id can erase its future events. An id therefore
+covers its signer, unless several nodes continue it as a group. A signer's current grants cannot decide who
+belongs to one, because stored events outlast them, and a certificate in each frame could not be revoked.
+"""
 
 import asyncio
 from collections.abc import Mapping

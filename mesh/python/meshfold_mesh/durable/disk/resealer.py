@@ -2,8 +2,10 @@
 
 A row may have waited through an outage. A reader that was revoked in the meantime has the key with which the
 row was encrypted, and a reader that was admitted in the meantime does not. A row may also be a draft, which
-no reader can decrypt, or plaintext from a run that declared another secrecy, or whose rule has been
-removed. In the normal case, a row is encrypted only once.
+no reader can decrypt, or plaintext from a run that declared another secrecy, or whose rule has been removed.
+In the normal case, a row is encrypted only once. A draft is encrypted under a key of the node's own, so
+recording needs nobody's permission. The grace period applies only when a row is sent, because nothing on the
+producer's disk reaches a revoked reader.
 """
 
 import asyncio

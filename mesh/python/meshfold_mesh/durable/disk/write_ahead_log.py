@@ -1,9 +1,12 @@
 """A write-ahead log for small rows and values, in front of the database of a `LocalStore`.
 
-It writes one block where a SQLite transaction writes eight or more. A record is
-`salt 8 | length u32 | CRC-32 u32 | rows, values`. Each record starts at a block boundary, so a torn write
-cannot corrupt an earlier one. Only records with the salt that is in the database are valid, so one
-transaction can atomically absorb the rows and empty the log.
+It writes one block where a SQLite transaction writes eight or more. A record is `salt 8 | length u32 | CRC-32
+u32 | rows, values`. Each record starts at a block boundary, so a torn write cannot corrupt an earlier one.
+Only records with the salt that is in the database are valid, so one transaction can atomically absorb the
+rows and empty the log.
+
+One thread writes both the log and the database. A native thread for the log is only a seventh faster, and an
+fsync in the event loop would stop heartbeats and leases when the disk stalls.
 """
 
 import fcntl

@@ -7,6 +7,9 @@ routes do not wait. This module uses no network and no clock.
 Invariants:
 - The reader's stream offset stays before the entries with held frames, so nothing here has to be saved.
 - Frames beyond the memory limit are discarded, latest first, and read again when it is their turn.
+
+The link does not store them in order, because an alarm would then wait for a backlog of pictures that no
+consumer reads with it.
 """
 
 import heapq

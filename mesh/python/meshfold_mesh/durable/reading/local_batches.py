@@ -1,7 +1,8 @@
 """Reads batches from the outboxes of the reader's own node, without the broker or a voter.
 
 The batches pass through the same `Deduplicator` as those from the broker, so whichever copy arrives second is
-dropped.
+dropped. An offline node thus runs its consumers without a second queue, which would write each event twice,
+and need its own retention and shredding.
 """
 
 import asyncio

@@ -8,6 +8,9 @@ position shows the same events as missing.
 Invariant: an event that both have found counts once. An unclaimed event may be a copy, because the voters
 cannot read positions. If the broker loses data, the voters restart their count, and it is a lower bound until
 the reader has caught up.
+
+Positions alone would not do: the voters cannot keep the last one of each expired producer, because they are
+encrypted, and the HTTP API allows any number of producers.
 """
 
 import math

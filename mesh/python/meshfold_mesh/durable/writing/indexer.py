@@ -3,6 +3,9 @@
 Invariants: a summary covers every entry that this node has stored of the route in the summary's range, and it
 is encrypted with the same key as those entries, so that shredding erases both. A block for which that is not
 certain gets no summary, and queries scan it.
+
+The producer builds the index because it already has the keys, and a false summary can hide only its own
+entries. With a subject for each key or hour, the broker would learn their activity.
 """
 
 import asyncio

@@ -8,6 +8,9 @@ Invariants:
   waits only for the disk, they are written at once, and linger in an open batch (`SealingQueue`).
 - A route whose next event depends on the previous one is rarely delayed: after a wait that batched nothing,
   the route does not linger for a while.
+
+Only the producer can make fewer frames, because a link passes them on as they were signed. `linger` has no
+default, because a crash loses the events that wait.
 """
 
 import asyncio

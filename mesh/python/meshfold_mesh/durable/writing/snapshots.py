@@ -2,7 +2,8 @@
 
 A snapshot is built from the store, not from the graph, so it also contains the values of earlier runs and of
 other owners. If the route also has a retention, the entries stay until that ends, and readers of the values
-begin after them.
+begin after them. The voters cannot compact a route, because they cannot read its keys. Only entries that a
+snapshot includes may expire, or values would vanish silently.
 """
 
 import asyncio

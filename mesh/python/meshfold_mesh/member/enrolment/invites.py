@@ -5,7 +5,8 @@ receives the same response until the token expires, and any other request is rej
 to a fixed number of requests.
 
 Tokens can be created and withdrawn here while no voter is running. The voters copy these changes to the
-control log, which then decides about each use.
+control log, which then decides about each use. Each use of a fleet token gets its own identity, because two
+nodes with one identity count as a clone, and nobody could tell which of them did something.
 """
 
 import fnmatch

@@ -4,6 +4,9 @@ The engine calls observers after all operators of a turn, so each record is a co
 
 Invariants: each request has a record, and no record equals the one before it. The store is read only to show
 the values of the previous run as stale. Nothing from the store reaches the shadow or the device.
+
+The shadow is not restored, because the device may have been reset meanwhile. Requests are not stored, because
+one could move a device long after its sender has given up.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
 """Authenticates bearer tokens, and keeps the node's copy of them up to date.
 
 The node fetches all tokens at once, so guessed tokens cost the voters at most one query per `MIN_INTERVAL_S`.
-The copy is saved, and remains in use for the grace period while the voters are unreachable.
+The copy is saved, and remains in use for the grace period while the voters are unreachable. Tokens are random
+secrets, because signed ones would still need a list of revocations.
 """
 
 import asyncio

@@ -2,7 +2,9 @@
 
 Segments are delivered exactly once and in order. There is no retransmission timer: a segment counts as lost
 only when the peer acknowledges a later packet without it. A path that is merely slow or down therefore causes
-no retransmissions.
+no retransmissions. All channels share one stream, which keeps repair and compression simple. Segments are
+compressed with deflate, because Python's streaming decompressor for zstd cannot limit what a hostile segment
+inflates to.
 """
 
 import zlib

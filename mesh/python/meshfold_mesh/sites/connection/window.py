@@ -1,7 +1,8 @@
 """Congestion control: limits the bytes in flight based on the recent delivery rate.
 
 The window is the number of bytes acknowledged during one round trip plus a small margin. It grows while the
-path has spare capacity. On a saturated path, only the margin is queued ahead of the next urgent message.
+path has spare capacity. On a saturated path, only the margin is queued ahead of the next urgent message. The
+socket cannot tell how much is queued, because the slow part may be behind a proxy or the relay.
 """
 
 from collections import deque

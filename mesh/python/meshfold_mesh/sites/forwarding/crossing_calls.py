@@ -2,7 +2,9 @@
 
 The caller's end checks the caller's grant on the route's remote name. The remote end checks what its rules
 allow the calling site, and then sends the request into its own mesh with the remaining time. Both ends see
-these values in plaintext.
+these values in plaintext. Encrypting them from node to node would need each site to know the members of the
+other. As durable events with an expiry, they would depend on two wall clocks, and a caller could not learn
+that its call has not run.
 """
 
 import contextlib

@@ -3,7 +3,8 @@
 Events that a producer stored while it was authorised must remain readable, so a revocation follows those
 events. It is sent once the peer has confirmed them, and is passed to the remote voters once they are in the
 mirror. Any later event from that producer is rejected. The same holds for the events that a removed voter has
-vouched for.
+vouched for. The time in a frame cannot decide that, because the former producer chooses it. Vouchers do not
+expire, because a site that is offline for months would lose events.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""The SQLite journal of one end of a link: its bundles, and the offsets of each channel."""
+"""The SQLite journal of one end of a link: its bundles, and the offsets of each channel.
+
+Its ages follow a clock that runs only while the endpoint does, because a machine without a battery clock
+starts with any time.
+"""
 
 import contextlib
 import sqlite3

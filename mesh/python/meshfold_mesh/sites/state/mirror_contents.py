@@ -2,7 +2,8 @@
 
 The voters count the entries of a mirror, but these include duplicates, metadata and the events of other
 channels. The importer therefore records where it has stored its own events, and compares that with the first
-entry that the voters retain.
+entry that the voters retain. `link verify` needs this, because equal journals prove only that the link has
+worked.
 """
 
 from typing import Final

@@ -3,7 +3,9 @@
 The leading voter does this for the permissions that no other grant of the holder covers, and then marks the
 grant as ended in the control log. It therefore happens once, even if no voter was running when the grant
 expired. If the leader fails before writing the marker, the next leader repeats the steps, but does not rotate
-a key that is already newer than the grant.
+a key that is already newer than the grant. Expired grants are not added to the revocations of the policy,
+which would grow with every grant. A login does not end with its first grant, because its node would lose its
+other routes within the grace period.
 """
 
 import asyncio

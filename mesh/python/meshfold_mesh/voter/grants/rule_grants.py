@@ -3,7 +3,9 @@
 `RuleGrants` compares the control log with the rules and has no state of its own, so a new leader finishes
 what the last one started. A member receives its new grants first, and a running member gets a moment to
 present them to other nodes. Then the old grants are revoked, and the keys that only they gave access to are
-rotated. The permissions that a member retains are therefore never interrupted.
+rotated. The permissions that a member retains are therefore never interrupted. Nodes check only grants: with
+the rules, each would learn all names and permissions. A member has one grant for all its roles, because
+queries and heartbeats carry its grants.
 """
 
 import asyncio

@@ -1,7 +1,9 @@
 """The members in the control log: one record for each, and at most one member for each name.
 
-A name belongs to the key that joined under it. Another key can take it only after that member was retired.
-A tag belongs to its key for ever, because stored events and records name their writer by it.
+A name belongs to the key that joined under it. Another key can take it only after that member was retired. A
+tag belongs to its key for ever, because stored events and records name their writer by it. A node whose
+credentials have all expired gets new ones by proving its key. An expiry of membership would not stop a thief,
+whose node is renewed for as long as it stays connected.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
 """The install hook of the chart, which generates the passphrase of the root key.
 
 Only the hook may read the Secret that keeps it. The voters get a copy in a second Secret, which they delete
-as soon as they have created the mesh and added each other.
+as soon as they have created the mesh and added each other. An upgrade does not copy it again, because a
+compromised pod would only have to wait for that.
 """
 
 from meshfold_core.errors import ConfigError

@@ -1,6 +1,7 @@
 """The init container of a NATS server, which keeps a changed number of servers from deleting the store.
 
 It decides by the volume and by the running servers, so it does not matter which tool has applied the chart.
+No value of the chart overrides it: that would stay in Git, and confirm the next change too.
 """
 
 from pathlib import Path

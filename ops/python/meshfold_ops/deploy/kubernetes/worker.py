@@ -1,4 +1,8 @@
-"""The init container of a worker pod, which joins the mesh so that the app container needs no token."""
+"""The init container of a worker pod, which joins the mesh so that the app container needs no token.
+
+A worker is a member for as long as its volume claim exists. Retiring it with its pod would let an autoscaler
+or a rollback discard its offsets and its unsent events.
+"""
 
 import asyncio
 from pathlib import Path

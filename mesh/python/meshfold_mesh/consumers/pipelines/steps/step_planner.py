@@ -10,6 +10,9 @@ Invariants:
 - A run that finds a backlog starts with small probes, so each run gets further than the previous one.
 - After a failed probe, its events are tried one at a time. An event that fails `TRIES_MAX` probes on its own
   becomes a dead letter.
+
+A process that dies cannot record anything, and announcing every step would cost a commit each. Steps do not
+always run in a thread, because each would wait twice for the interpreter lock.
 """
 
 from typing import Final, NamedTuple

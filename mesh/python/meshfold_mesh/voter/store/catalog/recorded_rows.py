@@ -2,8 +2,9 @@
 
 The record outlasts the generations of the stream. A new generation begins with all rows missing, and each
 entry that is counted then, whether it has survived or is stored again, removes its rows from the missing
-ones. New events therefore never hide lost ones, and a row that was stored twice is missed once. This module
-uses no network and no clock.
+ones. New events therefore never hide lost ones, and a row that was stored twice is missed once. Readers
+cannot keep this record, because they find lost events only between two that have survived. This module uses
+no network and no clock.
 """
 
 import math

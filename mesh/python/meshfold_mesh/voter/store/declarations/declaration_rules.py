@@ -3,7 +3,9 @@
 A node that may publish creates a missing declaration. It may change one if the route is under its own name,
 if it holds DECLARE, or if it is the route's only writer. Any other difference is a conflict, except a schema
 that the route had earlier, another retention and a smaller `lazy_bytes`: the writer is accepted, and the
-record stays as it is.
+record stays as it is. Creating a declaration gives no right to change it, because a device that comes first
+would control the routes of everybody else. Nor may any writer add a compatible schema, with which it would
+choose what the HTTP API validates.
 """
 
 import os

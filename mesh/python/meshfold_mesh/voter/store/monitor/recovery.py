@@ -2,7 +2,9 @@
 
 There are three versions of each usage: the current one, the one that was saved before the loss, and the copy
 of `EarlierUsages`. Each route continues with the newest version that has counted no lost message. In any
-other case, and if the leader stops in between, the generation counts from the first message.
+other case, and if the leader stops in between, the generation counts from the first message. The lost entries
+cannot be subtracted instead, because their labels are lost with them. The copies are in the control log,
+because a power failure often stops the voter together with the broker.
 """
 
 import asyncio

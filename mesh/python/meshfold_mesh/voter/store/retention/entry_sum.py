@@ -4,6 +4,8 @@ A sum stays open until the usage is read, because in a fleet a batch has only on
 
 Invariant: closing a sum gives the same usage as counting its entries one at a time. An entry for which that
 is not certain, such as the first one of a span, a run or a schema, does not join the sum.
+
+Ownership and quota are still checked for each entry, because a quota depends on what all other nodes store.
 """
 
 from meshfold_core.model.address import Address
