@@ -17,7 +17,7 @@ class MessageBudget:
     """The budget of the message that a source is decoding. A source gets it as `Setup.budget`.
 
     Decompression, parsing and all readings of a message draw on it. After `TooLarge`, return one reading with
-    the quality `refused` for the whole message. `docs/reference/messages.md` lists the limits.
+    the quality `refused` for the whole message. `docs/reference/limits.md` lists the limits.
 
     >>> import gzip
     >>> from meshfold.connectors import MessageBudget
