@@ -23,7 +23,8 @@ import msgspec
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, TooLarge
-from meshfold_core.http_parsing import charset_of, make_h11_linear
+from meshfold_core.http_parsing import charset_of
+from meshfold_core.http_transport import BodyTooLarge, HttpTransport
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.ports.message_budget import MESSAGE_BYTES_MAX
 
@@ -52,6 +53,7 @@ SLEEP_S_MAX: Final = 3.0
 RENEW_AFTER: Final = 0.8
 #: If a server sets more cookies (RFC 6265, section 6.1), all are discarded, because each slows every request.
 COOKIES_MAX: Final = 50
+_DEFAULT_HEADERS: Final = {"Accept": "*/*", "Accept-Encoding": "gzip, deflate", "User-Agent": "meshfold"}
 #: An unclosed quote extends to the end of the header, so that no text is scanned twice.
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"?'
 _LINK: Final = re.compile(rf'<([^<>]*+)>((?:[^",<]|{_QUOTED})*+)')
@@ -141,7 +143,7 @@ class HttpClient:
         if login.token_url is not None:
             self._token_endpoint = http_endpoint(login.token_url, None)
             self.reaches.append(self._token_endpoint.reach)
-        self._client: httpx.AsyncClient | None = None
+        self._http: HttpTransport | None = None
         self._access_token = ""
         self._renew_s = -math.inf
         self._not_before_s = -math.inf
@@ -165,13 +167,9 @@ class HttpClient:
             self._login_headers = {name: token if login.token_header else f"Bearer {token}"}
         elif login.password is not None:
             self._login_headers = self._basic(str(self.endpoint.user), setup.reveal(login.password))
-        # Without TLS there is nothing to verify.
         tls = self.endpoint.tls or (self._token_endpoint and self._token_endpoint.tls)
-        verify = tls.client_context() if tls else False
-        make_h11_linear()
-        self._client = httpx.AsyncClient(
-            verify=verify, trust_env=False, timeout=None, headers={"Accept-Encoding": "gzip, deflate"}
-        )
+        self._http = HttpTransport(tls.client_context() if tls else None, None, MESSAGE_BYTES_MAX)
+        self._cookies = httpx.Cookies()
 
     def _basic(self, user: str, password: str) -> dict[str, str]:
         encoded = base64.b64encode(f"{user}:{password}".encode()).decode()
@@ -237,21 +235,23 @@ class HttpClient:
     async def _send(
         self, at: Endpoint, method: str, url: str, body: bytes | None, headers: Mapping[str, str]
     ) -> Response:
-        assert self._client is not None
-        received = bytearray()
+        assert self._http is not None
+        merged = httpx.Headers(_DEFAULT_HEADERS)
+        merged.update(headers)
+        request = self._http.request(method, url, (at.host, at.port), merged, body)
+        self._cookies.set_cookie_header(request)
         try:
-            async with self._client.stream(method, url, content=body, headers=headers) as response:
-                # httpx would decompress without a limit.
-                async for part in response.aiter_raw():
-                    received += part
-                    if len(received) > MESSAGE_BYTES_MAX:
-                        break
+            response, received = await self._http.send(request)
+        except BodyTooLarge:
+            what = f"the response of {at.address} is larger than {MESSAGE_BYTES_MAX >> 20} MiB"
+            raise ConfigError(what, fix="request smaller pages", item="url") from None
         except httpx.HTTPError as error:
             reason = self._without_token(str(error) or type(error).__name__)
             raise ConnectionError(f"the request to {at.address} failed: {reason}") from None
-        if len(self._client.cookies) > COOKIES_MAX:
-            self._client.cookies.clear()
-        content = self._decompressed(at, bytes(received), response.headers)
+        self._cookies.extract_cookies(response)
+        if len(self._cookies) > COOKIES_MAX:
+            self._cookies.clear()
+        content = self._decompressed(at, received, response.headers)
         summary = f"{at.address} responded with {response.status_code}"
         if not response.is_success:
             text = response.headers.get("location") or content[: 1 << 16].decode(errors="replace")
@@ -285,9 +285,9 @@ class HttpClient:
 
     async def close(self) -> None:
         """Close the connections. Idempotent."""
-        if self._client is not None:
-            await self._client.aclose()
-        self._client = None
+        if self._http is not None:
+            await self._http.aclose()
+        self._http = None
 
 
 def _next_link(header: str) -> str | None:

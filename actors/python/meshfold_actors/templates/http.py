@@ -111,7 +111,7 @@ class HttpRequest(Actor):
 
     def run(self, tick: Tick[State]) -> None:
         """Keep headers, or send a request."""
-        from meshfold_actors.templates.http_client import NO_RESPONSE
+        from meshfold_core.http_transport import NO_RESPONSE
 
         if tick.port == "headers":
             tick.state.headers = headers_to_send(tick[self.headers])
@@ -144,12 +144,12 @@ class HttpRequest(Actor):
         return ssl.create_default_context()
 
     async def _exchange(self, url: str, body: bytes | None, headers: dict[str, str]) -> dict[str, Any]:
-        from meshfold_actors.templates.http_client import HttpClient
+        from meshfold_core.http_transport import HttpTransport
 
         config = self.config
-        client = HttpClient(self.effects or Effects(), self._tls, config.timeout, config.bytes_max)
-        async with contextlib.aclosing(client):
-            response, data = await client.request(config.method, url, headers, body)
+        server = (self.effects or Effects()).check_url(url)
+        async with contextlib.aclosing(HttpTransport(self._tls, config.timeout, config.bytes_max)) as http:
+            response, data = await http.send(http.request(config.method, url, server, headers, body))
         received = read_headers(
             (name.decode(), value.decode("latin-1")) for name, value in response.headers.raw
         )

@@ -17,9 +17,9 @@ import msgspec
 from meshfold_actors.actor import Actor
 from meshfold_actors.ports import In, Out, Var
 from meshfold_actors.templates.bodies import read_body
-from meshfold_actors.templates.http_client import NO_RESPONSE, HttpClient
 from meshfold_actors.tick import Tick
 from meshfold_core.errors import WiringError
+from meshfold_core.http_transport import NO_RESPONSE, HttpTransport
 from meshfold_core.text import decode_text
 from meshfold_library.parameters import VALUE_BYTES_MAX, Hertz, Seconds, Secret, Settings, effects_of
 from meshfold_library.web.operation import Operation, Request, without_secret
@@ -123,11 +123,11 @@ class OpenApi(Actor):
     async def start(self, tick: Tick[None]) -> None:
         """Create the HTTP client. It uses no proxy, and keeps no cookies."""
         tls = ssl.create_default_context()
-        self._client = HttpClient(effects_of(self), tls, self.config.timeout, self.config.bytes_max)
+        self._http = HttpTransport(tls, self.config.timeout, self.config.bytes_max)
 
     async def stop(self) -> None:
         """Close its connections."""
-        await self._client.aclose()
+        await self._http.aclose()
 
     async def run(self, tick: Tick[None]) -> None:
         """Call the operation."""
@@ -168,7 +168,9 @@ class OpenApi(Actor):
         url = self._server + request.path + (f"?{urlencode(request.query)}" if request.query else "")
         headers = {"accept": "application/json, */*", "user-agent": "meshfold", **request.headers}
         headers["accept-encoding"] = "identity"
-        response, data = await self._client.request(self._operation.method, url, headers, request.body)
+        server = effects_of(self).check_url(url)
+        sent = self._http.request(self._operation.method, url, server, headers, request.body)
+        response, data = await self._http.send(sent)
         # Without the charset: the secret is only recognized in UTF-8.
         media_type = response.headers.get("content-type", "").partition(";")[0]
         return {
