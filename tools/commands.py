@@ -5,6 +5,7 @@ python -m tools.commands --check  exit with 1 if the page is outdated
 """
 
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -47,7 +48,8 @@ def _escaped(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|").replace("<", "&lt;")
 
 
-def _parameters(command: Any) -> list[str]:
+def _rows(command: Any) -> list[tuple[str, str]]:
+    """Return the name and the description of each parameter."""
     rows = []
     for parameter in command.params:
         if getattr(parameter, "hidden", False):
@@ -60,25 +62,36 @@ def _parameters(command: Any) -> list[str]:
             said += f"; default `{default}`"
         if parameter.required and option:
             said += "; required"
-        rows.append(f"| `{name}` | {said} |")
-    return ["", "| | |", "|---|---|", *rows] if rows else []
+        rows.append((f"`{name}`", said))
+    return rows
 
 
-def _section(words: str, command: Any) -> list[str]:
+def _table(rows: list[tuple[str, str]]) -> list[str]:
+    return ["", "| | |", "|---|---|", *(f"| {name} | {said} |" for name, said in rows)] if rows else []
+
+
+def _section(words: str, command: Any, common: list[tuple[str, str]]) -> list[str]:
     text, _, example = (command.help or "").partition("Example:")
     paragraphs = [" ".join(part.split()) for part in text.strip().split("\n\n") if part.strip()]
     lines = ["", f"## {words}", ""]
     for paragraph in paragraphs:
         lines += [paragraph.replace("<", "&lt;"), ""]
     lines += ["```console", f"$ {' '.join(example.split())}", "```"]
-    return lines + _parameters(command)
+    rows = _rows(command)
+    lines += _table([row for row in rows if row not in common])
+    if names := [row[0] for row in common if row in rows]:
+        lines += ["", f"[Common options](#common-options): {', '.join(names)}"]
+    return lines
 
 
 def page() -> str:
     """Return the whole page."""
-    lines = [NOTE, INTRODUCTION.rstrip()]
-    for words, command in commands(typer.main.get_command(app)):
-        lines += _section(words, command)
+    public = list(commands(typer.main.get_command(app)))
+    uses = Counter(row for _, command in public for row in _rows(command))
+    common = [row for row, count in uses.items() if count > len(public) / 2]
+    lines = [NOTE, INTRODUCTION.rstrip(), "", "## Common options", *_table(common)]
+    for words, command in public:
+        lines += _section(words, command, common)
     return "\n".join(lines) + "\n"
 
 

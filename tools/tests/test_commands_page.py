@@ -13,7 +13,7 @@ def test_the_page_is_what_the_help_of_the_commands_says() -> None:
 def test_every_command_and_option_stands_on_the_page() -> None:
     text = commands.PAGE.read_text()
     for words, command in commands.commands(typer.main.get_command(app)):
-        assert f"\n## {words}\n" in text
+        section = text.split(f"\n## {words}\n")[1].partition("\n## ")[0]
         for parameter in command.params:
             if parameter.param_type_name == "option":
-                assert f"`{parameter.opts[0]}" in text, f"{words} {parameter.opts[0]}"
+                assert f"`{parameter.opts[0]}" in section, f"{words} {parameter.opts[0]}"
