@@ -142,6 +142,15 @@ def test_a_replay_keeps_an_idle_origin_until_its_unmatched_readings_have_results
     assert not run(plan).differences
 
 
+def test_the_gap_of_an_image_from_before_the_first_event_ends_with_the_restore() -> None:
+    plan = plan_of(5024, ["mesh"])
+    readings = (step for step in plan.body if isinstance(step, Reading) and step.device == "truck-2")
+    plan = replace(plan, body=tuple(readings))
+    image_s = next(step.at_s for step in plan.frame if isinstance(step, Fault) and step.what == "image")
+    assert image_s < plan.readings("truck-2")[0].at_s
+    assert not run(plan).differences
+
+
 def test_a_link_only_adds_to_a_plan_and_the_seeds_draw_every_kind_of_link() -> None:
     plans = [draw_plan(seed, in_mesh=True) for seed in MESH_SEEDS]
     linked = list(map(with_link, plans))

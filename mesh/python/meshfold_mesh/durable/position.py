@@ -18,7 +18,7 @@ class ProducerPosition(NamedTuple):
     A reader that lacks this event has a gap, which ends at `time_ns`.
     """
 
-    #: the highest event time so far
+    #: the highest event time so far. Without an event, a frame states when its run began, or 0
     time_ns: int = 0
     #: empty if the event is the one before the frame's first, in the same run
     incarnation: bytes = NO_INCARNATION

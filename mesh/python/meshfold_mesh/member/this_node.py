@@ -78,6 +78,11 @@ class ThisNode:
             for graph in self._graphs:
                 set_format_level(graph, level)
 
+    @property
+    def earlier_runs_end_ns(self) -> int:
+        """When this run began, by the present wall clock, which may have been corrected since."""
+        return (self.clock.now_ms() - self.clock.mono_ms() + self.started_mono_ms) * 10**6
+
     def apply_format_level(self, graph: Graph) -> None:
         """Let a graph encode its batches and states at this node's format level, also after that changes."""
         self._graphs.add(graph)

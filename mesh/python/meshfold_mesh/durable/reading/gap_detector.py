@@ -316,7 +316,9 @@ class GapDetector:
         position = frame.position
         before = frame.before
         if position is not None and position.incarnation == NO_INCARNATION and self._had_outbox(frame):
-            return UnfilledGap(batch.hlc, "lost", signed_ns(batch), ())
+            # What was lost with the outbox is from before this run, which can be long before its first event.
+            until_ns = signed_ns(batch)
+            return UnfilledGap(batch.hlc, "lost", min(position.time_ns or until_ns, until_ns), ())
         if not (is_lacking or before.skipped):
             return None
         until_ns = signed_ns(batch)

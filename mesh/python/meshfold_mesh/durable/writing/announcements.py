@@ -122,7 +122,7 @@ class Announcements:
         # The writers are saved with their first rows.
         await outbox.until(lambda: outbox.written >= min(outbox.last, outbox.sent + 1))
         writers = (await load_writers(rows.store, rows.name)).writers
-        unknown = Gap("repeat", None, restore.found_ns)
+        unknown = Gap("repeat", None, max(self._me.earlier_runs_end_ns, restore.stored_ns) + 1)
         self._gaps = [(unknown, writer.source) for writer in writers if not writer.has_positions]
         if has_published:
             repeat = Gap("repeat", restore.image_ns, restore.found_ns)

@@ -29,7 +29,7 @@ from meshfold_mesh.durable.entry import (
     stop_seq,
 )
 from meshfold_mesh.durable.options import ShareOptions
-from meshfold_mesh.durable.position import ProducerPosition
+from meshfold_mesh.durable.position import NO_INCARNATION, ProducerPosition
 from meshfold_mesh.durable.writing.announcements import Announcements
 from meshfold_mesh.durable.writing.indexer import Indexer
 from meshfold_mesh.durable.writing.local_index import LocalIndex
@@ -165,6 +165,8 @@ class RouteWriter:
     def position(self) -> ProducerPosition | None:
         """The position that the next frame of this node states, if readers expect every event."""
         position = self.outbox.position
+        if position.incarnation == NO_INCARNATION:
+            position = position._replace(time_ns=self._me.earlier_runs_end_ns)
         is_unknown = not position.seq and self._me.context.temporary_state
         return None if is_unknown or self._options.delivery == "latest" else position
 
