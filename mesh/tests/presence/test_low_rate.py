@@ -63,6 +63,25 @@ async def test_a_rule_or_a_consumer_restores_the_fast_rate(
     await mesh.until(lambda: not is_low(meter), 2)
 
 
+async def test_its_traffic_does_not_grow_with_earlier_changes_of_the_rules(
+    simulated_mesh: SimulatedMesh, meter: mf.Node
+) -> None:
+    mesh = simulated_mesh
+
+    async def idle_bytes() -> int:
+        await mesh.advance(70)
+        before = mesh.network_bytes("meter")
+        await mesh.advance(120)
+        return mesh.network_bytes("meter") - before
+
+    await mesh.start("panel")
+    quiet = await idle_bytes()
+    for number in range(15):
+        await mesh.apply(f'{RULES}panel = ["panel"]\n[roles.panel]\nreads = ["line/tags/t{number}"]\n')
+        await mesh.advance(1)
+    assert await idle_bytes() <= 1.15 * quiet and is_low(meter)
+
+
 async def test_status_queries_it_only_while_it_has_a_problem(
     simulated_mesh: SimulatedMesh,
     queries: Counter[tuple[str, str, str]],

@@ -690,7 +690,7 @@ class PolicyStore:
             self._first_sent = raw, me.clock.mono_ms()
         last, sent_ms = self._low_rate_sent
         if raw != last or me.clock.mono_ms() - sent_ms >= 1000 * LOW_RATE_S:
-            await self._send_policy(raw, is_low_rate=True)
+            await self._send_policy(confirmation if raw == last else raw, is_low_rate=True)
             self._low_rate_sent = raw, me.clock.mono_ms()
 
     def heartbeat_confirmation(self) -> bytes:
