@@ -22,7 +22,8 @@ async def test_a_row_that_is_staged_during_a_write_is_in_the_next_transaction(tm
     output.stage = stage_one
     async with Scope("node") as scope:
         committer = Committer(scope, LocalStore(tmp_path / "db"))
-        committer.outputs.append(output)
+        committer.add_output(output)
         while output.pending or output.staged:
+            committer.wake(output.outbox)
             await committer.commit()
         assert await committer.store.rows("r", 0, 1000) == rows

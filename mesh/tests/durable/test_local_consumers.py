@@ -171,12 +171,12 @@ async def test_the_output_of_a_consumer_is_read_and_sent_after_the_consumer_is_g
         await routes.earlier.hand_over(READINGS, options, name)
         writer = routes.writer(routes._scope.child("output"), READINGS, options, name)
         await writer.outbox.open()
-        routes.committer.outputs.append(writer)
+        routes.committer.add_output(writer)
         writer.start()
         producer_id = ProducerId.named("sums", bytes([run]) * 8)
         for seq in (1, 2):
             batch = Sections(seq, 1, b"meta", bytes([run, seq]))
-            writer.staged.append(writer.seal(batch, EntryHeader(0, producer_id), READINGS.schema.id))
+            writer.add_row(writer.seal(batch, EntryHeader(0, producer_id), READINGS.schema.id))
         await routes.committer.commit()
 
     for run in range(2):

@@ -45,8 +45,7 @@ async def _write(edge: Node, items: tuple[int | bytes, ...]) -> None:
     assert share is not None
     for item in items:
         if isinstance(item, bytes):
-            share.staged.append(share.writer.seal(Sections(1, 0, item, b""), EntryHeader(), PROGRESS_SCHEMA))
-            durable.committer.wake()
+            share.writer.add_row(share.writer.seal(Sections(1, 0, item, b""), EntryHeader(), PROGRESS_SCHEMA))
             await share.writer.wait_until_written()
         else:
             edge.bridge.graph.publish(COUNTS, item, time=time.time_ns() + item * 10**9)

@@ -113,6 +113,19 @@ async def test_an_event_that_nobody_awaits(
     assert cost.calls.total() <= calls_max * events, cost.calls.most_common(20)
 
 
+async def test_an_event_costs_the_same_beside_quiet_routes(meter: mf.Node) -> None:
+    async def calls_of_events() -> int:
+        with measuring("meter") as cost:
+            for number in range(20):
+                await meter.publish(KWH, number, until="broker")
+        return cost.calls.total()
+
+    alone = await calls_of_events()
+    for number in range(60):
+        await meter.publish(mf.route(f"meter/tags/t{number}", int, retention="7d"), 1, until="broker")
+    assert await calls_of_events() <= 1.25 * alone
+
+
 class Plc:
     """Has a reading of each tag ten times a second."""
 

@@ -423,7 +423,7 @@ class DurableRoutes:
     def outbox_rows(self) -> list[OutboxRow]:
         """Return the counters of the open outboxes, with one row for each route."""
         sums: dict[str, Counter[str]] = {}
-        for output in self.committer.outputs:
+        for output in self.committer.outputs.values():
             writer = output.writer if isinstance(output, DurablePublisher) else output
             if isinstance(writer, RouteWriter):
                 backlog = writer.outbox.backlog(self._me.clock.now_ms())

@@ -366,10 +366,7 @@ class Appender:
             # The caller waits for the broker, so the times are those of storing. As an origin, a caller
             # that never returns would delay results for days.
             meta = set_batch_origins(batch.meta, "none")
-        writer.staged.append(
-            writer.seal(with_meta(batch, meta), EntryHeader(0, producer_id), route.schema.id)
-        )
-        self._durable.committer.wake()
+        writer.add_row(writer.seal(with_meta(batch, meta), EntryHeader(0, producer_id), route.schema.id))
 
     def _encode[T](
         self, route: Route[T], records: Sequence[tuple[T, Envelope]], producer_id: ProducerId, sequence: int

@@ -87,7 +87,7 @@ class Outputs:
                     writer.route, ShareOptions.of(writer.route), writer.outbox.rows.name
                 )
                 await writer.outbox.open()
-                self._committer.outputs.append(writer)
+                self._committer.add_output(writer)
                 writer.start()
 
     async def stage(self, outputs: Sequence[OutputBatch], producer_id: ProducerId) -> list[Row]:
@@ -190,7 +190,7 @@ class Outputs:
     async def _save(self) -> None:
         """Write the rest to disk, and let the node send it."""
         for writer in self.writers.values():
-            if writer in self._committer.outputs:
+            if writer.outbox in self._committer.outputs:
                 if writer.outbox.written < writer.outbox.last:
                     await self._committer.commit()
                 self._committer.remove_output(writer)

@@ -5,6 +5,7 @@ the staged rows of the outboxes, and whatever consumers and sources have passed 
 
 Invariants:
 - Data that is staged or passed to `write` without an `await` in between is in the same transaction.
+- A commit visits only the outputs for which `wake` was called since they were last complete.
 - A failed transaction is retried together with everything that has been added since. Nothing is withdrawn.
 """
 
@@ -63,7 +64,9 @@ class Committer:
 
     def __init__(self, scope: Scope, store: LocalStore) -> None:
         self.store = store
-        self.outputs: list[SharedOutput] = []
+        self.outputs: dict[Outbox, SharedOutput] = {}
+        #: an ordered set of the outboxes whose outputs may have something for the disk
+        self._due: dict[Outbox, None] = {}
         #: The pending writes, in order. Each caller waits for at most one.
         self._writes: list[_Write] = []
         self._wake = asyncio.Event()
@@ -77,8 +80,9 @@ class Committer:
         self.scope.spawn_threadsafe("committing", self._run)
         scope.defer(self.commit)
 
-    def wake(self) -> None:
-        """Commit soon."""
+    def wake(self, outbox: Outbox) -> None:
+        """Commit soon what the output of an outbox has staged, or can stage."""
+        self._due[outbox] = None
         self._wake.set()
 
     def write(
@@ -89,7 +93,7 @@ class Committer:
         :param on_written: called then, also if nobody waits any more
         """
         self._writes.append(_Write(rows, values, on_written, asyncio.Event()))
-        self.wake()
+        self._wake.set()
         return self._writes[-1].done
 
     async def wait_for_writes(self) -> None:
@@ -102,14 +106,18 @@ class Committer:
 
         This flushes the routes without waiting for their `linger`.
         """
-        for output in [output for output in self.outputs if output.pending or output.staged]:
+        for output in [output for output in self.outputs.values() if output.pending or output.staged]:
             if is_wanted(output.route):
                 await output.wait_until_written()
 
+    def add_output(self, output: SharedOutput) -> None:
+        """Write the rows of an output from now on."""
+        self.outputs[output.outbox] = output
+        self._due[output.outbox] = None
+
     def remove_output(self, output: SharedOutput) -> None:
         """Write no more rows of an output. Idempotent."""
-        if output in self.outputs:
-            self.outputs.remove(output)
+        self.outputs.pop(output.outbox, None)
 
     async def _run(self) -> None:
         while True:
@@ -125,21 +133,28 @@ class Committer:
     async def commit(self) -> bool:
         """Write one transaction. Return False if something has to wait."""
         async with self._committing:
+            due = [self.outputs[outbox] for outbox in self._due if outbox in self.outputs]
+            self._due.clear()
+            waiting = due
             try:
-                complete = await self._commit()
+                waiting = await self._commit(due)
+                complete = not waiting
                 self.error = None
                 self.scope.clear(PROBLEM)
             except MeshfoldError as error:
                 complete = False
                 self.error = error
                 self.scope.report(PROBLEM, f"durable routes are blocked, and no checkpoint is saved: {error}")
-            for output in self.outputs:
+            finally:
+                self._due.update(dict.fromkeys(output.outbox for output in waiting))
+            for output in due if self.error is None else self.outputs.values():
                 output.outbox.notify()
             return complete
 
-    async def _commit(self) -> bool:
-        waiting = [output for output in self.outputs if not output.stage(output.pending)]
-        taken = {output: list(output.staged) for output in self.outputs if output.staged}
+    async def _commit(self, due: Sequence[SharedOutput]) -> list[SharedOutput]:
+        """Return the outputs that have to wait."""
+        waiting = [output for output in due if not output.stage(output.pending)]
+        taken = {output: list(output.staged) for output in due if output.staged}
         writes = list(self._writes)
         if taken or writes:
             rows = [row for own in (*taken.values(), *(write.rows for write in writes)) for row in own]
@@ -147,8 +162,8 @@ class Committer:
             written = self.store.write(rows, values)
             # Encrypt the backlog while the disk is busy.
             for output, own in taken.items():
-                if output.pending:
-                    output.stage(output.pending, len(own))
+                if output.pending and not output.stage(output.pending, len(own)):
+                    waiting.append(output)
             await written
         for output, own in taken.items():
             del output.staged[: len(own)]
@@ -157,4 +172,4 @@ class Committer:
         for write in writes:
             write.on_written()
             write.done.set()
-        return not waiting
+        return waiting

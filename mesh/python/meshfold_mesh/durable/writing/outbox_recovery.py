@@ -209,7 +209,7 @@ class OutboxRecovery:
         self._reporters.add(reporter)
         scope.defer(partial(self._reporters.discard, reporter))
         scope.defer(writer.save)
-        self._committer.outputs.append(writer)
+        self._committer.add_output(writer)
         scope.defer(partial(self._committer.remove_output, writer))
         writer.must_match = outbox.declared is not None and outbox.declared.admits(writer.route)
         sender.is_resumed = sender.is_urgent = True

@@ -122,7 +122,7 @@ class DurablePublisher(Publisher):
             lambda: self.pending,
             lambda: self._queue.last_seq(),
             lambda: not self.has_staged(self._queue.awaited_seq),
-            committer.wake,
+            partial(committer.wake, self.outbox),
         )
         self._queue = SealingQueue(me.graph, log, self.writer, self._envelope, flow, self._on_ready)
         self.reporter = ProgressReporter(me, committer, self.writer, self._has_unsealed_events)
@@ -133,7 +133,7 @@ class DurablePublisher(Publisher):
         self._scope.defer(self._close_queue)
         self._scope.defer(self._storing.close)
         self._scope.defer(self._flush)
-        committer.outputs.append(self)
+        committer.add_output(self)
         self._storing.spawn_threadsafe("starting", partial(self._begin, earlier, keyring, refusals))
 
     def declare_writer(self) -> None:
@@ -164,7 +164,7 @@ class DurablePublisher(Publisher):
             self._fail(error)
             self.outbox.notify()
             await asyncio.sleep(CONFIRM_S)
-        self._committer.wake()
+        self._committer.wake(self.outbox)
         self.writer.start(self._each_round)
         if self.route.latest:
             snapshots = self._snapshots = SnapshotWriter(
@@ -316,7 +316,7 @@ class DurablePublisher(Publisher):
             # On a busy route, this is the only moment at which no event waits.
             self.reporter.report_if_due(EARLY_S)
         if writing or self._queue.tap.pending:
-            self._committer.wake()
+            self._committer.wake(self.outbox)
         return True
 
     def _seal(self, events_max: int, rows: list[Row], writer: BatchWriter | None = None) -> int | None:
@@ -347,7 +347,7 @@ class DurablePublisher(Publisher):
             finally:
                 self.staged += self._held
                 self._held.clear()
-                self._committer.wake()
+                self._committer.wake(self.outbox)
 
     def seal_held(self, writer: BatchWriter | None = None) -> bool:
         """Encrypt all waiting events, even if the outbox is full.
@@ -461,13 +461,14 @@ class DurablePublisher(Publisher):
         if level == "processed":
             self.paused_readers.resume_all()
         if level == "local" and self._keeps_open:
-            self._committer.wake()
+            self._committer.wake(self.outbox)
         else:
             self.expedite()
         if self.pending == 1 and outbox.written == outbox.sent == outbox.last:
             # Nothing is in flight, so the disk and the broker both get the event in the next step of the
             # loop.
             self.stage(1)
+            self._committer.wake(outbox)
         return self._waiters.add(level, seq, timeout_s)
 
     def _has_reached(self, waiter: Waiter) -> bool:
@@ -544,7 +545,7 @@ class DurablePublisher(Publisher):
         # Events that still wait in memory would be lost, so the outbox takes them even if it is full.
         self.outbox.limit_bytes += sys.maxsize
         self.expedite()
-        self._committer.wake()
+        self._committer.wake(self.outbox)
         await self._flush_to("local", CLOSE_S)
         if self._me.context.temporary_state:
             await self._flush_temporary()

@@ -157,9 +157,13 @@ class RouteWriter:
 
     def add(self, frames: list[bytes], events: int = 0) -> None:
         """Queue the frames of a batch for the disk and the broker."""
-        self.staged.append(self.outbox.add(frames, events, self._me.clock.now_ms()))
+        self.add_row(self.outbox.add(frames, events, self._me.clock.now_ms()))
         self.events += events
-        self._committer.wake()
+
+    def add_row(self, row: Row) -> None:
+        """Queue a row of the outbox for the disk."""
+        self.staged.append(row)
+        self._committer.wake(self.outbox)
 
     @property
     def position(self) -> ProducerPosition | None:
@@ -241,13 +245,12 @@ class RouteWriter:
         batch = progress_batch(content, is_replaceable=is_replaceable)
         row = self.seal(batch, EntryHeader(0, producer_id), PROGRESS_SCHEMA)
         (self.staged if rows is None else rows).append(row)
-        self._committer.wake()
+        self._committer.wake(self.outbox)
 
     def add_stop_report(self, content: bytes) -> None:
         """Queue the report that this node stops with nothing left to send."""
         report = Sections(stop_seq(self._me.format_level, of_task=False), 0, content, b"")
-        self.staged.append(self.seal(report, EntryHeader(), PROGRESS_SCHEMA))
-        self._committer.wake()
+        self.add_row(self.seal(report, EntryHeader(), PROGRESS_SCHEMA))
 
     def hold_report(self, content: bytes) -> None:
         """Give a progress report only to the readers of this node, after the last row."""
