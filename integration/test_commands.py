@@ -16,12 +16,12 @@ import pytest
 import typer
 
 from integration.machines import Machine
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 
 
 def commands(group: Any = None, before: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Return every command with its full name."""
-    group = group or typer.main.get_command(app)
+    group = group or typer.main.get_command(build_app())
     for name, command in sorted(group.commands.items()):
         if hasattr(command, "commands"):
             yield from commands(command, (*before, name))

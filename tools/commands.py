@@ -12,7 +12,7 @@ from typing import Any
 
 import typer
 
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/reference/commands.md"
@@ -86,7 +86,7 @@ def _section(words: str, command: Any, common: list[tuple[str, str]]) -> list[st
 
 def page() -> str:
     """Return the whole page."""
-    public = list(commands(typer.main.get_command(app)))
+    public = list(commands(typer.main.get_command(build_app())))
     uses = Counter(row for _, command in public for row in _rows(command))
     common = [row for row, count in uses.items() if count > len(public) / 2]
     lines = [NOTE, INTRODUCTION.rstrip(), "", "## Common options", *_table(common)]

@@ -4,7 +4,7 @@ from msgspec import structs
 from typer.testing import CliRunner
 
 from meshfold_mesh.protocol.members import InviteRow, RecordedMember
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 from meshfold_ops.deploy.kubernetes.plan import Plan, gone_members, is_due, voter_changes
 from meshfold_security.join import of_fleet
 
@@ -15,7 +15,7 @@ def test_voters_are_added_first_and_silent_ones_are_removed_before_others() -> N
     steps = voter_changes(["a", "new"], {"a": True, "b": True, "c": False})
     assert steps == [("add", "new"), ("rm", "c"), ("rm", "b")]
     for verb, _ in steps:
-        assert CliRunner().invoke(app, ["voter", verb, "--help"]).exit_code == 0
+        assert CliRunner().invoke(build_app(), ["voter", verb, "--help"]).exit_code == 0
 
 
 def test_no_voter_is_removed_before_every_pod_has_reported() -> None:

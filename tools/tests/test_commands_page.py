@@ -2,7 +2,7 @@
 
 import typer
 
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 from tools import commands
 
 
@@ -12,7 +12,7 @@ def test_the_page_is_what_the_help_of_the_commands_says() -> None:
 
 def test_every_command_and_option_stands_on_the_page() -> None:
     text = commands.PAGE.read_text()
-    for words, command in commands.commands(typer.main.get_command(app)):
+    for words, command in commands.commands(typer.main.get_command(build_app())):
         section = text.split(f"\n## {words}\n")[1].partition("\n## ")[0]
         for parameter in command.params:
             if parameter.param_type_name == "option":

@@ -155,7 +155,7 @@ def run_cli(*args: str) -> tuple[int, Any]:
     """A command's exit code and document."""
     from typer.testing import CliRunner
 
-    result = CliRunner().invoke(cli.app, [*args, "--json"])
+    result = CliRunner().invoke(cli.build_app(), [*args, "--json"])
     return result.exit_code, json.loads(result.stdout) if result.stdout.strip() else None
 
 

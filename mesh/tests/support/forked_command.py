@@ -15,7 +15,15 @@ from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Final
 
-_PRELOADED: Final = ["meshfold_ops.cli.app", "meshfold_mesh.node.local_mesh", "rich.console", "rich.table"]
+from meshfold_ops.cli.app import PARTS
+
+_COMMANDS: Final = {part.partition(":")[0] for parts in PARTS.values() for part in parts.split()}
+_PRELOADED: Final = [
+    *(f"meshfold_ops.cli.{name}" for name in ("app", *sorted(_COMMANDS))),
+    "meshfold_mesh.node.local_mesh",
+    "rich.console",
+    "rich.table",
+]
 #: A command is killed after this time. No test depends on its speed.
 TIMEOUT_S: Final = 300.0
 #: `start` also collects the exit codes of other processes, and each code can be read only once.

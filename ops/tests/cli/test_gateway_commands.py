@@ -14,14 +14,14 @@ from meshfold.connectors.conformance import ServerProcess
 from meshfold.core.errors import WiringError
 from meshfold.mesh import LocalMesh
 from meshfold_connectors.conformance.harness import until
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 from meshfold_ops.deploy.systemd import node_unit
 
 pytestmark = pytest.mark.slow
 
 
 def command(*words: object, code: int = 0) -> str:
-    result = CliRunner().invoke(app, list(map(str, words)), catch_exceptions=False)
+    result = CliRunner().invoke(build_app(), list(map(str, words)), catch_exceptions=False)
     assert result.exit_code == code, result.output
     return result.output
 

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshfold.core.errors import ConfigError
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 
 
 class Endpoint(ThreadingHTTPServer):
@@ -68,7 +68,7 @@ def test_the_exit_code_is_what_the_node_says(
     endpoint.ready = ready
     endpoint.live = live
     answer = CliRunner().invoke(
-        app, ["node", "health", "--json", *option, "--health-listen", address(endpoint)]
+        build_app(), ["node", "health", "--json", *option, "--health-listen", address(endpoint)]
     )
     assert answer.exit_code == code, answer.output
     document = json.loads(answer.stdout)
@@ -83,7 +83,7 @@ def test_an_address_that_means_all_of_them_is_asked_on_loopback(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESHFOLD_HEALTH_LISTEN", address(endpoint, "0.0.0.0"))
-    answer = CliRunner().invoke(app, ["node", "health"])
+    answer = CliRunner().invoke(build_app(), ["node", "health"])
     assert answer.exit_code == 0, answer.output
     assert answer.stdout == "healthy\n[+] bridge ok\n"
 
@@ -92,7 +92,7 @@ def test_no_answer_is_not_healthy_and_names_the_address() -> None:
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))  # bound and not listening: refused, and nobody else gets it
         where = f"127.0.0.1:{held.getsockname()[1]}"
-        answer = CliRunner().invoke(app, ["node", "health", "--json", "--health-listen", where])
+        answer = CliRunner().invoke(build_app(), ["node", "health", "--json", "--health-listen", where])
     assert answer.exit_code == 1
     document = json.loads(answer.stdout)
     assert (document["healthy"], document["status"]) == (False, 0)
@@ -111,7 +111,7 @@ def test_what_is_no_http_is_not_healthy() -> None:
         thread = threading.Thread(target=greet)
         thread.start()
         where = f"127.0.0.1:{server.getsockname()[1]}"
-        answer = CliRunner().invoke(app, ["node", "health", "--health-listen", where])
+        answer = CliRunner().invoke(build_app(), ["node", "health", "--health-listen", where])
         thread.join()
     assert answer.exit_code == 1
     assert "not healthy" in answer.stdout
@@ -119,6 +119,6 @@ def test_what_is_no_http_is_not_healthy() -> None:
 
 @pytest.mark.slow
 def test_without_an_address_it_says_where_to_write_one() -> None:
-    answer = CliRunner().invoke(app, ["node", "health"])
+    answer = CliRunner().invoke(build_app(), ["node", "health"])
     assert isinstance(answer.exception, ConfigError)
     assert "--health-listen" in str(answer.exception)

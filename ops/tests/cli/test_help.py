@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from meshfold_ops.cli.app import command_tree, run_command
+from meshfold_ops.cli.app import PARTS, command_tree, run_command
 from meshfold_ops.cli.overview import SUMMARIES
 
 
@@ -62,7 +62,17 @@ def test_a_wrong_guess_names_the_right_way(
     assert advice in capsys.readouterr().err
 
 
+def modules_of(word: str) -> set[str]:
+    code = f"import sys, meshfold_ops.cli.app as app; app.command_tree({word!r}); print(*sys.modules)"
+    return set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
+
+
 def test_the_command_tree_does_not_import_a_node() -> None:
     """That would take most of the time of `--help` and of each completion."""
-    code = "import sys, meshfold_ops.cli.app; sys.exit('meshfold_mesh.node' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+    assert "meshfold_mesh.node" not in modules_of("")
+
+
+def test_the_help_imports_no_command_and_a_command_no_other() -> None:
+    commands = {f"meshfold_ops.cli.{parts.partition(':')[0]}" for parts in PARTS.values()}
+    assert modules_of("--help") & commands == {"meshfold_ops.cli.completion"}
+    assert modules_of("token") & commands == {"meshfold_ops.cli.completion", "meshfold_ops.cli.tokens"}

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.separate_folders import Machines, founded
 from mesh.tests.support.waiting import until
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 from meshfold_security.join import JoinToken
 
 pytestmark = pytest.mark.slow
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 async def invite(machines: Machines, *options: str) -> str:
     context = str(machines.home / "hub" / "context.json")
     words = ["node", "invite", *options, "--nats", machines.server.url, "--json", "--context", context]
-    made = await asyncio.to_thread(CliRunner().invoke, app, words, catch_exceptions=False)
+    made = await asyncio.to_thread(CliRunner().invoke, build_app(), words, catch_exceptions=False)
     return str(json.loads(made.stdout)["token"])
 
 

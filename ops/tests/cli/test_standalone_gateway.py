@@ -22,7 +22,7 @@ from meshfold_connectors.conformance.harness import until
 from meshfold_mesh.member.config.settings import NodeSettings
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.node.standalone import open_standalone
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 
 pytestmark = pytest.mark.slow
 
@@ -117,7 +117,7 @@ async def test_it_is_ready_and_continues_after_a_kill(
 
 def run(*words: object) -> str:
     arguments = ["network", "run", *map(str, words), "--for", "100ms"]
-    result = CliRunner().invoke(app, arguments, catch_exceptions=False)
+    result = CliRunner().invoke(build_app(), arguments, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.output
 

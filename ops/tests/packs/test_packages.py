@@ -21,7 +21,7 @@ from meshfold_actors.reflow import library
 from meshfold_actors.templates import extensions
 from meshfold_connectors.gateway.plan import Plan
 from meshfold_connectors.gateway.referenced_files import Bundle
-from meshfold_ops.cli.app import app
+from meshfold_ops.cli.app import build_app
 from meshfold_ops.cli.gateways import environment_of
 from ops.tests.support.packing import NETWORK, source
 
@@ -97,7 +97,7 @@ def install(
 
 
 def listing(*options: str) -> tuple[int, str]:
-    result = CliRunner().invoke(app, ["pack", "ls", *options], catch_exceptions=False)
+    result = CliRunner().invoke(build_app(), ["pack", "ls", *options], catch_exceptions=False)
     return result.exit_code, " ".join(result.stdout.split())
 
 

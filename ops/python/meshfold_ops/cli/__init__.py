@@ -29,8 +29,9 @@ def main() -> None:
         # Imports create many objects but no garbage, so garbage collection during them only wastes time.
         gc.disable()
         with exit_on_interrupt():
-            from meshfold_ops.cli.app import run
+            from meshfold_ops.cli.app import command_tree, run
 
+            command_tree(*sys.argv[1:2])
         gc.freeze()
         gc.enable()
         run()

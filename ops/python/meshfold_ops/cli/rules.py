@@ -26,7 +26,9 @@ from meshfold_ops.cli.support import say
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("apply", "export", "plan")
+__all__ = ("app", "apply", "export", "plan")
+
+app = typer.Typer(no_args_is_help=True, description="Plan, apply and export the rules of the mesh.")
 
 RulesFile = Annotated[Path, typer.Argument(description="path of the rules file")]
 
