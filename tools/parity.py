@@ -33,8 +33,8 @@ PLACES = (
     "integration",
     "examples",
 )
-#: Marks of tests that may be skipped or may fail, or that CI leaves out.
-DOUBTFUL = ("skip", "skipif", "xfail", "soak")
+#: Marks of tests that may be skipped or may fail.
+DOUBTFUL = ("skip", "skipif", "xfail")
 #: CI does not run the tests of these folders.
 HEAVY = ("library/tests_heavy/", "library/media/")
 Function = ast.FunctionDef | ast.AsyncFunctionDef
