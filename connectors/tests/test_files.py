@@ -410,6 +410,32 @@ async def test_a_stalled_upload_is_reported_and_a_shorter_file_with_other_rows_i
     assert await follower.settle() == [1, 7] and not follower.setup.problems.open()
 
 
+@pytest.mark.parametrize("count", [2000, 3000, 3500])
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_another_file_with_the_same_first_rows_is_read_from_its_start_with_a_gap(
+    follower: Follower, count: int, is_restarted: bool
+) -> None:
+    path, new = follower.folder / "log", follower.folder / ".new"
+    path.write_text("".join(f"{number}\n" for number in range(3000)))
+    await follower.open()
+    await follower.poll()
+    numbers = [9999 if number == 1500 else number for number in range(count)]
+    new.write_text("".join(f"{number}\n" for number in numbers))
+    new.replace(path)
+    if is_restarted:
+        await follower.open()
+    assert await follower.settle() == numbers and "replaced" in follower.gaps[0]
+
+
+async def test_positions_have_no_checksums_before_their_format_level(follower: Follower) -> None:
+    (follower.folder / "log").write_text("1\n2\n")
+    await follower.open()
+    await follower.poll()
+    saved = file_source._SAVED.decode(follower.offset or b"")
+    earlier = file_source._SAVED.decode(file_source._SAVED.encode(saved, 4))
+    assert saved.positions[0].checksums and not earlier.positions[0].checksums
+
+
 @pytest.mark.parametrize(
     ("name", "text", "is_repeated"),
     [

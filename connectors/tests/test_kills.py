@@ -178,7 +178,7 @@ async def test_the_stored_counts_and_sums_are_those_that_were_sent(
 
     await asyncio.gather(broker.start(), database.start(), endpoint.start(), gateway.start())
     try:
-        await until(lambda: "meshfold-gateway-scales 1 line-7" in (broker.folder / "log").read_text())
+        await until(lambda: "-gateway-scales 1 line-7" in (broker.folder / "log").read_text())
         logger.write(1)
         await until(posted)
         for victim in victims:

@@ -229,7 +229,7 @@ async def test_a_stream_that_was_made_anew_is_a_gap(stored: Stored) -> None:
         await client.jetstream().add_stream(name="LINE", subjects=["line.>"])
     await stored.send([3, 4])
     async with opened(source, offset=offset):
-        assert "recreated" in (await source.read()).missing
+        assert "read from its start" in (await source.read()).missing
 
 
 async def test_tls_and_a_token_and_no_fallback_to_plaintext(server: Nats, certificates: Certificates) -> None:

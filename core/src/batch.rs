@@ -8,8 +8,8 @@
 use crate::event::{Event, EventId, Extra, PARENT_RANGES_MAX, ParentRange, Tag};
 use crate::format_level::FormatLevel;
 use crate::origin::{
-    ANY_SOURCE, BY_DEVICE, BY_KEY, EXPLICIT, FLAGS, ORDERED, Origin, OriginId, STAND_IN, SUCCESSOR,
-    WRITERS_MAX,
+    ANY_SOURCE, BY_DEVICE, BY_KEY, DERIVED, EXPLICIT, FLAGS, ORDERED, Origin, OriginId, STAND_IN,
+    SUCCESSOR, WRITERS_MAX,
 };
 use crate::payload::Payload;
 use crate::rows::Events;
@@ -318,7 +318,9 @@ fn decode_origin(m: &mut Reader, published_before: i64) -> Result<Origin, BatchE
     let epoch = u16::try_from(m.uint()?).map_err(|_| WRONG)?;
     let published = published_before.wrapping_add(unzigzag(m.uint()?));
     let count = m.uint()?;
-    let needs_reports = flags & (EXPLICIT | ORDERED | SUCCESSOR | STAND_IN) != 0 || count > 1;
+    let is_explicit_result = flags & (EXPLICIT | DERIVED) == EXPLICIT | DERIVED;
+    let needs_reports =
+        is_explicit_result || flags & (ORDERED | SUCCESSOR | STAND_IN) != 0 || count > 1;
     if flags > FLAGS || count > WRITERS_MAX as u64 || (needs_reports && epoch == 0) {
         return Err(WRONG);
     }

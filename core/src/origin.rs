@@ -291,13 +291,19 @@ impl Origin {
         if self.epoch == 0 {
             origin.make_implicit();
             origin.flags |= if self.id.is_local() {
-                self.flags & BOUNDED
+                self.flags & (BOUNDED | if self.is_held() { EXPLICIT } else { 0 })
             } else {
                 0
             };
         }
         origin.others = origin.others.map(|ids| ids.iter().map(named).collect());
         origin
+    }
+
+    /// Whether its source is waiting for history, and will report the watermark afterwards. From format level 5 on.
+    #[inline]
+    pub fn is_held(&self) -> bool {
+        self.flags & (EXPLICIT | DERIVED) == EXPLICIT
     }
 
     /// Let the item's own time advance its origin, because no progress reports will follow it.

@@ -10,7 +10,7 @@ use std::num::NonZeroU16;
 use meshfold_core::batch;
 use meshfold_core::engine::Engine;
 use meshfold_core::event::{Event as Inner, Tag};
-use meshfold_core::origin::{ANY_SOURCE, BOUNDED, BY_DEVICE, BY_KEY, NONE, OriginId};
+use meshfold_core::origin::{ANY_SOURCE, BOUNDED, BY_DEVICE, BY_KEY, EXPLICIT, NONE, OriginId};
 use meshfold_core::progress::{News, Progress, Report};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -51,8 +51,10 @@ pub(crate) fn events_report(events: Vec<PyRef<'_, Event>>, stored_ns: i64) -> Ve
 /// * `kind`: what is an origin: the `writer`, each `device`, each full `key`, or `none`
 /// * `published_ns`, `bounded`: see `Origin::published` and `BOUNDED`
 /// * `names`: the name of each event's origin, or 0 where `kind` applies
+/// * `explicit`: the numbers of the events that do not advance their origins. They need format level 5
 #[pyfunction]
-#[pyo3(signature = (meta, kind, *, source = 0, published_ns = 0, bounded = false, names = None))]
+#[pyo3(signature = (meta, kind, *, source = 0, published_ns = 0, bounded = false, names = None, explicit = None))]
+#[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
 pub(crate) fn set_batch_origins(
     py: Python<'_>,
     meta: &[u8],
@@ -61,6 +63,7 @@ pub(crate) fn set_batch_origins(
     published_ns: i64,
     bounded: bool,
     names: Option<Vec<u64>>,
+    explicit: Option<std::collections::HashSet<u64>>,
 ) -> PyResult<Vec<u8>> {
     let flag = match kind {
         "writer" => 0,
@@ -74,6 +77,7 @@ pub(crate) fn set_batch_origins(
     let set_origin = |event: &mut Inner| {
         count += 1;
         let has_device = meshfold_core::key::device(event.key.as_deref()).is_some();
+        let is_explicit = explicit.as_ref().is_some_and(|it| it.contains(&event.seq));
         let origin = &mut event.extra_mut().origin;
         // The result of an operator has the origin of its input.
         if origin.id == OriginId::default() {
@@ -86,6 +90,7 @@ pub(crate) fn set_batch_origins(
             flag
         };
         origin.flags |= if bounded { BOUNDED } else { 0 };
+        origin.flags |= if is_explicit { EXPLICIT } else { 0 };
         origin.published = published_ns;
     };
     let meta = batch::edit_meta(meta, set_origin).map_err(|_| invalid(py))?;

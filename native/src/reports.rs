@@ -192,6 +192,16 @@ impl Report {
         add(this, ANY_SOURCE, News::Resumed)
     }
 
+    fn reached(mut this: Chained<'_>, name: u64, time_ns: i64, source: u64) -> Chained<'_> {
+        let news = News::Reached {
+            time: time_ns,
+            is_derived: false,
+            root: Tag::default(),
+        };
+        this.0.entries.push((source, name, news));
+        this
+    }
+
     fn ended(mut this: Chained<'_>, name: u64, source: u64) -> Chained<'_> {
         this.0.entries.push((source, name, News::Ended));
         this

@@ -1,6 +1,7 @@
 """Decodes the messages of a source into readings. The engine does the work for each message."""
 
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
@@ -15,7 +16,7 @@ from meshfold_core.ports.connectors import Reading, Setup
 from meshfold_core.ports.message_budget import engine_of
 from meshfold_native import Decoder, DecoderBudget
 
-__all__ = ("READ_BYTES_MAX", "MessageDecoder", "MessageExpression", "text_or_bytes")
+__all__ = ("READ_BYTES_MAX", "MessageDecoder", "MessageExpression", "mark_snapshots", "text_or_bytes")
 
 
 #: One `read` takes no further message once its messages and their readings need this much memory.
@@ -195,3 +196,11 @@ def _headers_json(headers: Iterable[tuple[str, str | bytes | None]]) -> bytes:
     return msgspec.json.encode(
         {name: value.hex() if isinstance(value, bytes) else value for name, value in values.items()}
     )
+
+
+def mark_snapshots(readings: list[Reading]) -> None:
+    """Mark the readings of a message with current values, except for a series of one key."""
+    counts = Counter(reading.key for reading in readings)
+    for reading in readings:
+        if counts[reading.key] == 1:
+            reading.kind = "snapshot"

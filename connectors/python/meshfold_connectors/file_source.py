@@ -16,6 +16,7 @@ from meshfold_connectors.file_tracker import (
     FilePosition,
     FileTracker,
     SavedFiles,
+    SavedFilesOfLevel4,
     ending_of,
     identity_of,
 )
@@ -28,7 +29,7 @@ from meshfold_core.durations import Duration, positive_ns
 from meshfold_core.errors import ConfigError
 from meshfold_core.folder import open_to_read
 from meshfold_core.ports.connectors import Reading, Readings, Setup
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import EarlierShape, VersionedCodec
 
 __all__ = ("FileSource",)
 
@@ -36,7 +37,9 @@ __all__ = ("FileSource",)
 HEADER_BYTES_MAX: Final = 256 * 1024
 #: A row that has had no end for this many seconds is reported. If a quote keeps it open, it is rejected.
 WAITING_S_MAX: Final = 60.0
-_SAVED: Final = Codec("file.positions", SavedFiles)
+_SAVED: Final = VersionedCodec(
+    "file.positions", SavedFiles, since=5, earlier=[EarlierShape(3, SavedFilesOfLevel4)]
+)
 
 
 class FileSource:
@@ -50,8 +53,9 @@ class FileSource:
     `data.csv.1` or `data.csv-20260302` and then truncated, its remaining rows are read from there, also if
     that has happened while the source did not run. A file whose content has changed is read from its start.
     The source never changes a file, and ignores symbolic links and compressed files. It reports a gap if a
-    file with unread rows is removed or compressed, or is replaced while the source does not run. It cannot
-    know of rows that were added to a file and deleted with it between two polls.
+    file with unread rows is removed or compressed, or is replaced while the source does not run or by one
+    with the same first rows. It cannot know of rows that were added to a file and deleted with it between two
+    polls.
 
     A file that is uploaded again under its name gives only its new rows, however long that takes. If rows
     return under another name or at another position, only `fields.id` removes them. Without that, the source
@@ -175,7 +179,7 @@ class FileSource:
             )
             self._report()
             self._report_uploads()
-            offset = _SAVED.encode(self._tracker.saved())
+            offset = _SAVED.encode(self._tracker.saved(), self._setup.format_level)
             if items or self._gap or offset != self._offset:
                 break
             await asyncio.sleep(self._every_s)

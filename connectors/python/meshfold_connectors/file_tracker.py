@@ -2,8 +2,9 @@
 
 A file is identified by what has been read of it, because names and inodes are reused. A position holds
 digests of the start of the file and of the bytes before its offset. It applies to the file with the same
-inode if both still match, and otherwise to a new file that has the same content. A shorter file with the
-same name and the same first lines is being written again, and is not read until it has reached the offset.
+inode if both still match, and otherwise to a new file that has the same content. Unless the file was seen to
+grow, all bytes before the offset are compared, by their checksums. A shorter file with the same name and the
+same first lines is being written again, and is not read until it has reached the offset.
 
 Invariant: reading continues at an offset only while the bytes before it are unchanged.
 """
@@ -25,7 +26,15 @@ import msgspec
 from meshfold_core.errors import ConfigError
 from meshfold_core.folder import Folder, open_to_read
 
-__all__ = ("ENDING_SPAN", "FilePosition", "FileTracker", "SavedFiles", "ending_of", "identity_of")
+__all__ = (
+    "ENDING_SPAN",
+    "FilePosition",
+    "FileTracker",
+    "SavedFiles",
+    "SavedFilesOfLevel4",
+    "ending_of",
+    "identity_of",
+)
 
 FILES_MAX: Final = 4096
 #: The bytes that a digest covers, apart from the header of a CSV file.
@@ -37,6 +46,10 @@ ENDING_SPAN: Final = 4096
 LINES_MAX: Final = 32
 LINES_SPAN: Final = 64 * 1024
 CHECKSUM_BYTES: Final = 2
+#: All that was read of a file has at most this many checksums, and one for its end.
+SECTIONS_MAX: Final = 16
+#: They cover this much of a file, so that comparing them takes less than a second.
+COMPARED_BYTES_MAX: Final = 256 << 20
 #: Files with fewer lines can be equal by chance.
 DISTINCT_LINES: Final = 3
 #: The positions of this many removed files are kept, in case they are uploaded again.
@@ -49,9 +62,7 @@ _LINE_END: Final = re.compile(rb"[\r\n]+")
 _COMPRESSED: Final = (".gz", ".bz2", ".xz", ".zst", ".zip")
 
 
-class FilePosition(msgspec.Struct, array_like=True):
-    """How far a file has been read."""
-
+class _PositionOfLevel4(msgspec.Struct, array_like=True):
     #: relative to the folder
     name: str
     inode: int
@@ -69,6 +80,37 @@ class FilePosition(msgspec.Struct, array_like=True):
     #: a digest of the last bytes that were read of it, and of the file that it has replaced
     ending: bytes = b""
     replaced_ending: bytes = b""
+
+
+class FilePosition(_PositionOfLevel4, array_like=True):
+    """How far a file has been read."""
+
+    #: offsets with the checksum of all bytes before each.
+    checksums: list[tuple[int, int]] = []
+
+    def has_same_sections(self, file: BinaryIO, size: int) -> bool:
+        """Return whether a file has the checksums that lie within a size. This reads all of those bytes."""
+        start = checksum = 0
+        for end, expected in self.checksums:
+            if end > size:
+                break
+            checksum = _checksum(file, start, end, checksum)
+            if checksum != expected:
+                return False
+            start = end
+        return True
+
+    def _checksums_at(self, file: BinaryIO, offset: int) -> list[tuple[int, int]]:
+        offset = min(offset, COMPARED_BYTES_MAX)
+        section = max(DIGEST_SPAN, 1 << (offset // SECTIONS_MAX).bit_length())
+        known = [entry for entry in self.checksums if entry[0] <= offset]
+        start, checksum = known[-1] if known else (0, 0)
+        checksums = [entry for entry in known if not entry[0] % section and entry[0] < offset]
+        for end in (*range(start - start % section + section, offset, section), offset):
+            checksum = _checksum(file, start, end, checksum)
+            checksums.append((end, checksum))
+            start = end
+        return checksums
 
     @property
     def is_distinct(self) -> bool:
@@ -94,7 +136,7 @@ class FilePosition(msgspec.Struct, array_like=True):
         if lines == self.lines and len(lines) < LINES_MAX * CHECKSUM_BYTES and self.offset <= self.head_size:
             # Only a last line without an end is left, which has no checksum.
             return False
-        return self.lines.startswith(lines)
+        return self.lines.startswith(lines) and self.has_same_sections(file, size if reaches(size) else 0)
 
     def has_same_head(self, file: BinaryIO) -> bool:
         """Return whether a file begins as this one did."""
@@ -103,6 +145,10 @@ class FilePosition(msgspec.Struct, array_like=True):
     def continues_in(self, file: BinaryIO) -> bool:
         """Return whether a file has the content that has been read."""
         return not self.offset or (self.has_same_head(file) and _tail(file, self.offset) == self.tail)
+
+    def is_in(self, file: BinaryIO) -> bool:
+        """Like `continues_in`, but compare all bytes."""
+        return self.continues_in(file) and self.has_same_sections(file, self.offset)
 
     def at(self, file: BinaryIO, offset: int, rows_at: int) -> FilePosition:
         """Return the position at another offset."""
@@ -119,6 +165,7 @@ class FilePosition(msgspec.Struct, array_like=True):
             rows_at=rows_at,
             lines=_line_checksums(file, offset),
             ending=ending_of(os.pread(file.fileno(), offset - start, start)) if has_ending else b"",
+            checksums=self._checksums_at(file, offset),
         )
 
 
@@ -139,6 +186,12 @@ def identity_of(name: str, pattern: Sequence[str], file: BinaryIO, rows_at: int)
 
 def _digest(file: BinaryIO, start: int, end: int) -> bytes:
     return hashlib.blake2s(os.pread(file.fileno(), end - start, start), digest_size=12).digest()
+
+
+def _checksum(file: BinaryIO, start: int, end: int, before: int) -> int:
+    for at in range(start, end, 1 << 20):
+        before = zlib.crc32(os.pread(file.fileno(), min(1 << 20, end - at), at), before)
+    return before
 
 
 def _line_checksums(file: BinaryIO, offset: int) -> bytes:
@@ -163,6 +216,16 @@ class SavedFiles(msgspec.Struct, array_like=True):
     lost: list[FilePosition] = []
     #: those whose files were removed or emptied earlier, oldest first
     removed: list[FilePosition] = []
+
+
+class SavedFilesOfLevel4(msgspec.Struct, array_like=True):
+    """`SavedFiles` without checksums."""
+
+    started_ns: int
+    device: int = 0
+    positions: list[_PositionOfLevel4] = []
+    lost: list[_PositionOfLevel4] = []
+    removed: list[_PositionOfLevel4] = []
 
 
 class _Entry(NamedTuple):
@@ -191,6 +254,8 @@ class FileTracker:
         self._now_incomplete: dict[str, FilePosition] = {}
         #: the last file of which rows have probably been read twice
         self.repeated = ""
+        #: why the last scan has begun a file again that has the first rows of its predecessor
+        self._replaced = ""
         #: by name: the inode, size and modification time with which it was last verified
         self.versions: dict[str, tuple[int, int, int]] = {}
         #: the positions that were lost while the source did not run
@@ -221,6 +286,7 @@ class FileTracker:
         listing = self._list(root)
         self.unreadable = {}
         self._now_incomplete = {}
+        self._replaced = ""
         lost_until = {id(position): until_s for position, until_s in self._lost}
         kept, lost = self._by_inode(root, listing)
         lost += (position for position, _ in self._lost)
@@ -248,7 +314,7 @@ class FileTracker:
             lost_until.pop(id(position), None)
         self._lost = [(position, lost_until.get(id(position), now_s + GRACE_S)) for position in lost]
         self._track_uploads(listing, now_s)
-        return self._forget_lost(root, now_s)
+        return self._forget_lost(root, now_s) or self._replaced
 
     def _track_uploads(self, listing: dict[str, _Entry], now_s: float) -> None:
         """Update the files that are being written again, and those that may be later."""
@@ -331,7 +397,9 @@ class FileTracker:
         ):
             return False
         with self._trying(name), open_to_read(root / name) as file:
-            return position.continues_in(file)
+            has_grown = name in self.versions and status.st_size > position.size
+            is_untouched = (status.st_size, status.st_mtime_ns) == (position.size, position.changed_ns)
+            return position.continues_in(file) if has_grown or is_untouched else position.is_in(file)
         # It keeps its position until it can be checked.
         return True
 
@@ -352,7 +420,7 @@ class FileTracker:
             is_related = is_copy or name == position.name or position.offset > DIGEST_SPAN
             if not is_related or not position.has_same_head(file):
                 continue
-            if position.continues_in(file):
+            if position.is_in(file):
                 lost.remove(position)
                 return position
             if is_copy and size < position.offset:
@@ -360,7 +428,7 @@ class FileTracker:
                 lost.remove(position)
                 return position.at(file, size, position.rows_at)
         removed = self._removed.get(name)
-        if removed is not None and removed.continues_in(file):
+        if removed is not None and removed.is_in(file):
             return removed
         earlier = next((position for position in lost if position.name == name and position.offset), removed)
         if earlier is not None and earlier.is_incomplete_in(file, size):
@@ -394,6 +462,9 @@ class FileTracker:
         first_rows = earlier.lines[: len(header) + DISTINCT_LINES * CHECKSUM_BYTES]
         if len(first_rows) > len(header) and _line_checksums(file, size).startswith(first_rows):
             self.repeated = name
+            self._replaced = (
+                f"{name} was replaced by a file with the same first rows, and is read from its start"
+            )
         return FilePosition(name, entry.status.st_ino, replaced_ending=earlier.ending)
 
     def _list(self, root: Path) -> dict[str, _Entry]:

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicCollection, TopicPartition
+from confluent_kafka.admin import AdminClient
 
 from meshfold_connectors.decoder import MessageDecoder, text_or_bytes
 from meshfold_connectors.endpoint import Endpoint
@@ -183,7 +184,8 @@ class KafkaSource:
     The Kafka offsets are saved atomically with the events. The source assigns all partitions to itself and
     takes no part in rebalancing. Without a saved offset, it starts at the earliest message. After each save,
     it also commits its offsets to its consumer group, for failover and for tools that monitor lag. Messages
-    that Kafka deleted before they were read are reported as a gap.
+    that Kafka deleted before they were read are reported as a gap. So is a topic that was recreated, or is on
+    another cluster, which is then read from its start.
 
     By default, an event has the key and the timestamp of its message. The client also connects to the brokers
     that the bootstrap servers advertise. A key that is not text becomes hexadecimal. A tombstone becomes the
@@ -203,8 +205,8 @@ class KafkaSource:
     :param topics: the names of the topics
     :param fields: expressions that split, filter and convert messages into readings. See
         `docs/reference/messages.md`. By default, the whole message is the value
-    :param group: the consumer group, which no other consumer may use. None derives it from the names of the
-        node and the source
+    :param group: the consumer group, which no other consumer may use. None derives it from the mesh, the node
+        and the source
     :param password: the SASL password of the user in the URL
     :param mechanism: the SASL mechanism
     :param tls: the certificates for a `kafkas://` URL
@@ -256,6 +258,7 @@ class KafkaSource:
         self._decoder = MessageDecoder(fields, ".")
         self._group = group
         self._consumer: Any = None
+        self._admin: Any = None
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
@@ -269,14 +272,34 @@ class KafkaSource:
         #: the messages that were received, and are not decoded yet
         self._received: list[Any] = []
         self._gap = ""
-        settings = self._cluster.begin(setup) | {
+        client = self._cluster.begin(setup)
+        settings = client | {
             "group.id": self._group or setup.client,
             "enable.auto.commit": False,
             "auto.offset.reset": "error",
             "queued.max.messages.kbytes": 16_384,
         }
         self._consumer = Consumer(settings)
-        await self._cluster.call(self._assign_new, self._consumer)
+        await self._cluster.call(self._begin, self._consumer, client, setup)
+
+    def _begin(self, consumer: Any, client: dict[str, Any], setup: Setup) -> None:
+        self._admin = AdminClient(client)
+        for topic in self._topics:
+            # Its error says why no broker responds.
+            self._cluster.partitions(consumer, topic)
+        self._ids = self._topic_ids()
+        self._replaced = [
+            topic for topic in self._topics if setup.is_replaced(f"the topic {topic}", self._ids[topic])
+        ]
+        for topic in self._replaced:
+            self._offsets.pop(topic, None)
+        self._assign_new(consumer)
+
+    def _topic_ids(self) -> dict[str, str]:
+        """Only its id distinguishes a topic from an earlier one with the same name (KIP-516)."""
+        described = self._admin.describe_topics(TopicCollection(self._topics), request_timeout=TIMEOUT_S)
+        self._admin.poll(0)
+        return {topic: str(future.result().topic_id) for topic, future in described.items()}
 
     def _assign_new(self, consumer: Any) -> None:
         self._refresh_s = time.monotonic() + METADATA_REFRESH_S
@@ -296,7 +319,9 @@ class KafkaSource:
         offsets = self._offsets.setdefault(committed.topic, {})
         first, end = consumer.get_watermark_offsets(committed, timeout=TIMEOUT_S)
         known = [offset for offset in (offsets.get(committed.partition, -1), committed.offset) if offset >= 0]
-        if not self._has_failover:
+        if committed.topic in self._replaced:
+            known = []
+        elif not self._has_failover:
             # The group is further only if the node was restored, which may have lost unsent events.
             del known[1:]
         start = max((offset for offset in known if offset <= end), default=first)
@@ -326,10 +351,15 @@ class KafkaSource:
 
     def _poll(self, consumer: Any) -> list[int]:
         """Receive messages, unless some are waiting. Return the ids to look up for them, in their order."""
-        if time.monotonic() > self._refresh_s:
-            self._assign_new(consumer)
-        if not self._received and (first := consumer.poll(POLL_S)) is not None:
+        first = None if self._received else consumer.poll(POLL_S)
+        if first is not None:
             self._received = [first, *consumer.consume(READ_MAX - 1, 0)]
+        is_due = time.monotonic() > self._refresh_s
+        # The library continues at its offset in a new topic, so each batch is checked before it is saved.
+        if (first is not None or is_due) and self._topic_ids() != self._ids:
+            raise ConnectionError("a topic was recreated")
+        if is_due:
+            self._assign_new(consumer)
         ids = () if self._registry is None else dict.fromkeys(map(_schema_id, self._received))
         return [schema_id for schema_id in ids if schema_id is not None]
 
@@ -378,8 +408,14 @@ class KafkaSource:
         """See `Source.close`."""
         consumer = self._consumer
         self._consumer = None
+
+        def disconnect() -> None:
+            self._admin = None
+            if consumer is not None:
+                consumer.close()
+
         try:
-            await self._cluster.end(lambda: consumer is None or consumer.close())
+            await self._cluster.end(disconnect)
         finally:
             if self._registry is not None:
                 await self._registry.close()

@@ -15,7 +15,7 @@ import msgspec
 from paho.mqtt import client as paho
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
-from meshfold_connectors.decoder import MessageDecoder
+from meshfold_connectors.decoder import MessageDecoder, mark_snapshots
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import has_placeholder, name_for, payload_of
 from meshfold_connectors.mqtt_connection import IN_FLIGHT_MAX, PORTS, Broker, Message, MqttConnection
@@ -84,8 +84,9 @@ class MqttSource:
     `GROUP/NODE/DEVICE/METRIC`. For `fields`, it is an object with `name`, `value`, `type` (such as `Int16`)
     and `is_historical`. The members of a template are metrics, a data set is a list of objects, and bytes are
     hexadecimal. A death, a null, or a property `Quality` other than 192 is bad quality. After a gap in the
-    sequence numbers, an unknown alias or a reconnection, the source requests a rebirth, which publishes the
-    current values again. There is no persistent session, so an outage is a gap.
+    sequence numbers, an unknown alias or a reconnection, the source requests a rebirth, of which only
+    the values that have changed become events. Results wait for the metrics with `is_historical` that follow
+    a birth. There is no persistent session, so an outage is a gap.
 
     Requires the `mqtt` extra, and for Sparkplug B also the `protobuf` extra.
 
@@ -99,14 +100,13 @@ class MqttSource:
         `docs/reference/messages.md`. By default, the whole message is the value
     :param sparkplug: decode Sparkplug B. Each filter must include all messages of an edge node, as
         `spBv1.0/GROUP/#` and `spBv1.0/GROUP/+/NODE/#` do
-    :param retained: whether to ingest retained messages when a filter is first subscribed. They are
-        repeated if the connection ends while they arrive, or within a few seconds. Their age is unknown
-        unless they have a `time` field
+    :param retained: whether to ingest retained messages when a filter is first subscribed. One that
+        has the last value of its key is dropped. Their age is unknown unless they have a `time` field
     :param dropped_topic: the topic on which the broker counts the messages that it has dropped for any
         client, such as Mosquitto's `$SYS/broker/publish/messages/dropped`. An increase is reported as a gap
     :param password: the password of the user in the URL
     :param tls: the certificates for an `mqtts://` URL
-    :param client_id: the MQTT client id. None derives it from the names of the node and the source
+    :param client_id: the MQTT client id. None derives it from the mesh, the node and the source
     :param version: the MQTT protocol version
     :raises ConfigError: if an argument is invalid
     """
@@ -133,6 +133,7 @@ class MqttSource:
         self._topics = _checked_filters(topics)
         self.topic_filters = [_filter_of(self._broker, topic) for topic in self._topics]
         self.replays = not sparkplug
+        self.kinds = ("snapshot", "history") if sparkplug else ("snapshot",) * retained
         self._host_class = _sparkplug_class(self._topics, retained=retained) if sparkplug else None
         self._host: SparkplugHost | None = None
         self._decoder = MessageDecoder({"value": "value", **(fields or {})} if sparkplug else fields)
@@ -298,7 +299,10 @@ class MqttSource:
         if self._host is not None:
             return self._host.receive(topic, payload)
         headers = message.user_properties if self._decoder.reads_headers else None
-        return self._decoder.decode(payload, topic, topic, None, headers)
+        readings = self._decoder.decode(payload, topic, topic, None, headers)
+        if message.retain:
+            mark_snapshots(readings)
+        return readings
 
     def _is_retained_wanted(self, message: Message) -> bool:
         return self._takes_retained and (message.dup or not _matches(self._repeated, message.topic))

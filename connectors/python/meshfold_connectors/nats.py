@@ -198,7 +198,8 @@ class NatsSource:
         self._reads_all = bool(stream.config.subjects) and all(
             pattern_covers(self._subject, subject) for subject in stream.config.subjects or ()
         )
-        saved = int(setup.offset or 0)
+        is_replaced = setup.is_replaced(f"the stream {self._stream}", str(stream.created))
+        saved = 0 if is_replaced else int(setup.offset or 0)
         acknowledged = consumer.ack_floor.stream_seq if consumer.ack_floor else 0
         has_own_offset = stream.config.retention == api.RetentionPolicy.LIMITS and not setup.has_failover
         if saved and (self._reads_all or has_own_offset):
@@ -206,7 +207,7 @@ class NatsSource:
             acknowledged = min(saved, acknowledged)
         self._gap = _REMOVED if saved and first > max(saved, acknowledged) + 1 else ""
         if saved and not (consumer.delivered and consumer.delivered.consumer_seq):
-            self._gap = "the stream or its consumer was recreated"
+            self._gap = "the server has lost the consumer, so the stream is read from its start"
         #: up to this number, each message of the stream was read, has another subject, or is in a known gap
         self._seen = max(first - 1, acknowledged)
         self._consumer = await streams.pull_subscribe_bind(name, self._stream)

@@ -62,7 +62,8 @@ class OpcUa:
     Readings carry the source timestamp and the status of their variable. Only a value with a good status code
     becomes an event; any other code is reported as uncertain or bad quality. A node that the server does not
     have is reported as bad and retried. The subscription also monitors the server's clock and is recreated if
-    that stops arriving. Any time without a subscription is reported as bad quality.
+    that stops arriving. Any time without a subscription is reported as bad quality. The first value of a
+    new subscription becomes an event only if it has changed.
 
     A structure becomes a record and an array a list, according to the server's `DataTypeDefinition` (OPC UA
     1.04). An enumeration becomes its number where the schema has a number, and otherwise its name. Times,
@@ -96,6 +97,7 @@ class OpcUa:
     connection_settings = ("url", "password", "tls")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "opc.tcp://NAME"}
     replays = False
+    kinds = ("snapshot",)
 
     def __init__(
         self,
@@ -159,6 +161,8 @@ class OpcUa:
             ) from None
         #: the keys of each node, and the node of each key that is not subscribed
         self._keys: dict[Any, list[str]] = {}
+        #: the keys whose first good sample is still to come. A new monitored item reports the current value
+        self._unsampled: set[str] = set()
         self._missing = await self._browsed() | self._named
         self._subscription = await client.create_subscription(self._every_s * 1000, self)
         await self._subscription.subscribe_data_change(
@@ -202,6 +206,7 @@ class OpcUa:
             nodes = all_nodes[first : first + REQUEST_MAX]
             for node in nodes:
                 self._keys[node] = list(dict.fromkeys([*self._keys.get(node, ()), *wanted[node]]))
+                self._unsampled.update(wanted[node])
             results = await self._subscription.subscribe_data_change_many(
                 list(map(self._client.get_node, nodes)),
                 queuesize=QUEUE_SIZE,
@@ -234,7 +239,11 @@ class OpcUa:
                 self._buffer.put(Reading(key=key, quality=quality, reason=reason))  # type: ignore[arg-type] # one of the two
             else:
                 # `read` converts the value, because that may require requests for its type.
-                self._buffer.put(Reading((node.nodeid, value), key, at))
+                reading = Reading((node.nodeid, value), key, at)
+                if key in self._unsampled:
+                    self._unsampled.remove(key)
+                    reading.kind = "snapshot"
+                self._buffer.put(reading)
 
     async def _convert(self, node: Any, value: Any) -> Any:
         """Return a value in the type of the route. Raises `ValueError` if it has none."""

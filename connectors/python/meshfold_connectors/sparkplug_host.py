@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from meshfold_connectors.decoder import MessageDecoder
+from meshfold_connectors.decoder import MessageDecoder, mark_snapshots
 from meshfold_connectors.sparkplug_payload import (
     TEMPLATE,
     parse_payload,
@@ -143,7 +143,7 @@ class SparkplugHost:
                 self._declare(node, device, payload.metrics)
             elif device not in node.devices:
                 self._ask(name)
-            new = list(self._readings(name, device, topic, payload))
+            new = list(self._readings(name, device, topic, payload, is_birth=is_birth))
         except (ValueError, TooLarge) as error:
             self._remove(node, [device] if is_birth else [])
             new = [_refused(topic, error, data)]
@@ -194,7 +194,9 @@ class SparkplugHost:
         node.size += size
         self._size += size
 
-    def _readings(self, name: str, device_name: str, topic: str, payload: Any) -> Iterator[Reading]:
+    def _readings(
+        self, name: str, device_name: str, topic: str, payload: Any, *, is_birth: bool
+    ) -> Iterator[Reading]:
         node = self._nodes[name]
         device = node.devices.get(device_name) or _Device()
         node_keys = (node.devices.get("") or _Device()).keys if device_name else {}
@@ -219,6 +221,7 @@ class SparkplugHost:
                 self._budget.charge(text_bytes(key) + text_bytes(readings[0].reason))
             # This also raises if the decoder has exceeded the budget.
             self._budget.charge(len(owner), 1)
+            _set_kinds(readings, is_birth=is_birth, is_historical=metric.is_historical)
             for reading in readings:
                 if metric_name in device.types and reading.quality == "good":
                     device.keys[metric_name] = reading.key
@@ -271,6 +274,14 @@ def _flattened(
             yield from _flattened(
                 metric.template_value.metrics, f"{name}/", device, budget, with_templates=with_templates
             )
+
+
+def _set_kinds(readings: list[Reading], *, is_birth: bool, is_historical: bool) -> None:
+    if is_historical:
+        for reading in readings:
+            reading.kind = "history"
+    elif is_birth:
+        mark_snapshots(readings)
 
 
 def _refused(key: str, error: Exception, raw: bytes) -> Reading:

@@ -147,7 +147,7 @@ impl Flow {
     pub(crate) fn enter(self, item: &mut Record, out: &Out) {
         match self {
             Self::Pass | Self::Take => {}
-            Self::Fork if item.origin.has(BOUNDED) => {}
+            Self::Fork if item.origin.has(BOUNDED) || item.origin.is_held() => {}
             Self::Fork => item.origin.make_implicit(),
             Self::Delay if !out.is_durable() => item.origin.make_implicit(),
             Self::Delay => item.origin.delay(item.time),

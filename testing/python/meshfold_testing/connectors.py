@@ -57,16 +57,20 @@ class SimulatedSource:
             with contextlib.suppress(RuntimeError):
                 wake()
 
-    def connector(self, *, replays: bool) -> Source:
+    def connector(self, *, replays: bool, kinds: Sequence[str] = ()) -> Source:
         """Return a connector that reads this source, as for `Node.source`.
 
         :param replays: whether it also reads what was sent while it was not open
+        :param kinds: the values of `Reading.kind` that it is sent besides `change`
         """
-        return _SourceConnector(self._log, self.setpoints, replays=replays)
+        return _SourceConnector(self._log, self.setpoints, kinds, replays=replays)
 
 
 class _SourceConnector:
-    def __init__(self, log: _Log, setpoints: list[tuple[str, Any]], *, replays: bool) -> None:
+    def __init__(
+        self, log: _Log, setpoints: list[tuple[str, Any]], kinds: Sequence[str], *, replays: bool
+    ) -> None:
+        self.kinds = kinds
         self.replays = replays
         self._log = log
         self._setpoints = setpoints

@@ -140,4 +140,6 @@ class GatewayApp:
             return self._own[kind][name]()
         if kind == "sink":
             return self._sinks.setdefault(name, SimulatedSink()).connector()
-        return self._sources.setdefault(name, SimulatedSource()).connector(replays=connector.replays)
+        return self._sources.setdefault(name, SimulatedSource()).connector(
+            replays=connector.replays, kinds=getattr(connector, "kinds", ())
+        )

@@ -11,6 +11,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.ports.message_budget import MessageBudget
+from meshfold_core.record_codec import NEWEST_LEVEL
 
 __all__ = (
     "CollectsReadings",
@@ -57,6 +58,9 @@ class Reading:
         `id`, a node that was restored or replaced recognizes the readings that are already stored. Set
         it only if the source resumes exactly at `Setup.offset`, or else reports what is `missing`
     :param follows_loss: with a quality of `bad`, whether values of its key were lost. That is a gap
+    :param kind: a `change` is new. A `snapshot` is the current value, which a peer sends when a connection
+        begins: it becomes an event only if its key had another value before, or if it has a new `id`.
+        `history` was measured earlier and is sent now, also after later readings
     """
 
     value: Any = None
@@ -71,6 +75,7 @@ class Reading:
     partition: str | None = None
     position: tuple[str, int] | None = None
     follows_loss: bool = False
+    kind: Literal["change", "snapshot", "history"] = "change"
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,8 +107,8 @@ class Setup:
 
     #: the name of the source or sink
     name: str
-    #: a stable identifier to use as a client id or consumer group. It is the same in every run and, with
-    #: failover, on every node
+    #: a stable identifier to use as a client id or consumer group. It includes the mesh, and is the same in
+    #: every run and, with failover, on every node
     client: str
     route: Route[Any]
     #: for a source: the last committed offset
@@ -125,7 +130,27 @@ class Setup:
     has_failover: bool = False
     #: for `Source.open`: commits an offset without readings, before a step that changes the peer's state
     save_offset: Callable[[bytes], Awaitable[None]] = field(default=_discard, repr=False, compare=False)
+    #: the newest format that the mesh allows for an offset
+    format_level: int = NEWEST_LEVEL
+    #: see `is_replaced`: the identities by name, and the names for which it has returned True
+    identities: dict[str, str] = field(default_factory=dict[str, str])
+    replaced: list[str] = field(default_factory=list[str])
     _secrets: set[str] = field(default_factory=set[str], repr=False)
+
+    def is_replaced(self, name: str, identity: str) -> bool:
+        """Return whether `offset` refers to something else that had this name. Call it in `Source.open`.
+
+        The source must then read it from its start. The node records a gap, and saves the identity with the
+        next offset.
+
+        :param name: what the source reads, such as `the topic orders`
+        :param identity: what distinguishes it from a predecessor, such as an id or its time of creation
+        """
+        is_other = self.identities.get(name, identity) != identity
+        self.identities[name] = identity
+        if is_other:
+            self.replaced.append(name)
+        return is_other
 
     def reveal(self, secret: Secret) -> str:
         """Return the value of a secret, and register it for redaction from error messages.
@@ -168,6 +193,9 @@ class Source(Protocol):
     The node reports its clock for a source only while that has read all that there is. A source can state
     this with an attribute `holds_readings`, which is true while it knows of readings that `read` has not
     returned yet. Otherwise a backlog ends with a current reading, or when `read` waits for three seconds.
+
+    A source lists the values of `Reading.kind` that it returns besides `change` in an attribute `kinds`. With
+    `history`, the results of an origin wait after its snapshot until no history has arrived for 15 seconds.
     """
 
     @property

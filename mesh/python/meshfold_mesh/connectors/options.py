@@ -48,6 +48,8 @@ class SourceOptions:
     setpoints: WriteBinding[Any, Any] | None
     #: the keys that the source is known to have before it connects
     tag_keys: frozenset[str]
+    #: the values of `Reading.kind` that it returns besides `change`
+    kinds: frozenset[str]
 
     @classmethod
     def of(
@@ -108,6 +110,7 @@ class SourceOptions:
             max_age_ns(into.max_age if max_age is None else max_age),
             setpoints,
             tag_keys,
+            frozenset[str](getattr(source, "kinds", ())),
         )
 
     def checked_time(self, time: Instant | None, now_ns: int) -> int | None:

@@ -13,13 +13,31 @@ __all__ = ("ReadingRun",)
 
 @dataclass
 class ReadingRun:
-    """Add to the lists before anything else is used."""
+    """Add to the lists before `keys` is used."""
 
     readings: list[Reading] = field(default_factory=list[Reading])
     #: their checked times, in ns
     times: list[int | None] = field(default_factory=list[int | None])
     #: their `SourceRepeats.digest`
     offsets: list[bytes] = field(default_factory=list[bytes])
+    #: the keys whose snapshots were left out, because they have not changed
+    confirmed: list[str | None] = field(default_factory=list[str | None])
+    #: see `last_current`, for the first `_indexed` readings
+    _current: dict[str | None, int] = field(default_factory=dict[str | None, int])
+    _indexed: int = 0
+
+    def last_current(self, key: str | None) -> int | None:
+        """Return the index of the last reading of a key so far that is not history."""
+        for index in range(self._indexed, len(self.readings)):
+            if self.readings[index].kind != "history":
+                self._current[self.readings[index].key] = index
+        self._indexed = len(self.readings)
+        return self._current.get(key)
+
+    def without_history(self) -> ReadingRun:
+        """Return the current readings with their times."""
+        kept = [index for index, reading in enumerate(self.readings) if reading.kind != "history"]
+        return ReadingRun([self.readings[index] for index in kept], [self.times[index] for index in kept])
 
     @cached_property
     def keys(self) -> list[str | None]:

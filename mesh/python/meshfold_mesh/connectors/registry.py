@@ -107,6 +107,7 @@ class ConnectorRegistry:
         may_repeat = source.replays and not route.local
         run = SourceRunner(
             me=self._me,
+            trust=self._trust,
             parent=self._scope,
             committer=committer,
             shares=shares,

@@ -23,7 +23,7 @@ from meshfold_mesh.live import Bridge
 from meshfold_mesh.protocol.report import ConnectorRow
 from meshfold_mesh.rpc.election import Election
 
-__all__ = ("BACKOFF", "CLOSE_S", "OPEN_S", "ConnectorRunner", "client_name", "is_cancelled")
+__all__ = ("BACKOFF", "CLOSE_S", "OPEN_S", "ConnectorRunner", "is_cancelled")
 
 #: The backoff between connection attempts.
 BACKOFF: Final = Backoff(0.2, 5.0)
@@ -45,13 +45,11 @@ class ConnectorRunner(Bridge):
         self,
         parent: Scope,
         name: str,
-        node: str,
         route: Route[Any],
         election: Election | None,
     ) -> None:
         super().__init__(route, parent, f"the source {name}")
         self.name = name
-        self._client = client_name(node, name, failover=election is not None)
         self._election = election
         self._tally: Counter[str] = Counter()
         self._phase: Literal["connecting", "connected", "standby"] = "connecting"
@@ -67,6 +65,10 @@ class ConnectorRunner(Bridge):
     async def _work(self) -> None:
         """Call `_connection` in a loop until cancelled."""
 
+    @abstractmethod
+    async def _prepare_standby(self) -> None:
+        """Do what each node with failover must have done, also one that never wins."""
+
     async def _campaign(self) -> None:
         assert self._election is not None
         while True:
@@ -74,6 +76,7 @@ class ConnectorRunner(Bridge):
             self._scope.clear("connection")
             self._recover()
             try:
+                await self._prepare_standby()
                 async with self._election.lead(lease=LEASE_S):
                     self._scope.clear("election")
                     self._phase = "connecting"
@@ -147,14 +150,6 @@ class ConnectorRunner(Bridge):
             counters=dict(self.counters),
             worked_ms=self._worked_ms or None,
         )
-
-
-def client_name(node: str, connector: str, *, failover: bool) -> str:
-    """Return the name under which a connector connects to its peer.
-
-    With failover it is the same on all nodes.
-    """
-    return f"meshfold-{connector}" if failover else f"meshfold-{node}-{connector}"
 
 
 def is_cancelled() -> bool:

@@ -41,10 +41,11 @@ from meshfold_core.model.ids import event_id_pattern
 from meshfold_core.model.results import ResultKey, result_key
 from meshfold_core.ports.connectors import DeletesEvents, ReplacesEvents, Setup, Sink
 from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.connectors.client_names import ClientNames
 from meshfold_mesh.connectors.followed_schema import FollowedSchema, SchemalessRoute, reads_all_of
 from meshfold_mesh.connectors.options import SinkOptions
 from meshfold_mesh.connectors.peer_offset import PeerOffset, PeerOffsetWriter, digest_of
-from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
+from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, is_cancelled
 from meshfold_mesh.connectors.sink_queue import EventRun, SinkQueue
 from meshfold_mesh.connectors.sink_rewinds import SinkRewinds
 from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
@@ -146,7 +147,8 @@ class _SinkConnection:
     def __init__(self, scope: Scope, me: ThisNode, task: SinkDefinition) -> None:
         self._scope = scope
         self._task = task
-        self._client = client_name(me.name, task.name.consumer, failover=task.options.failover)
+        self._names = ClientNames.of(me, task.name.consumer, failover=task.options.failover)
+        self._client = self._names.default
         self.problems = me.graph.problems.part(f"the sink {task.name.consumer}", self._redact)
         scope.defer(self.problems.close)
         #: whether the last write has failed for a reason that applies to every event
@@ -190,6 +192,18 @@ class _SinkConnection:
                     self._recover()
                 return stored, is_first
             is_first = False
+
+    async def connect_first(self, known_digest: bytes) -> bytes | None:
+        """Connect, and return the offset of the peer. It may keep that under the earlier name."""
+        stored, _ = await self.connect()
+        if stored == b"" and known_digest not in (b"", digest_of(b"")):
+            for client in (self._names.without_mesh, self._names.default):
+                self._client = client
+                await self.close()
+                stored, _ = await self.connect()
+                if stored:
+                    break
+        return stored
 
     def _recover(self) -> None:
         self.is_blocked = False
@@ -342,8 +356,8 @@ class SinkRunner(HandlerRunner):
         return self._connection.has_failed or super().is_retrying()
 
     async def _read_all(self) -> NoReturn:
-        stored, _ = await self._connection.connect()
         head = self._state.head
+        stored = await self._connection.connect_first(head.peer_digest)
         if stored is not None:
             peer = PeerOffset.decode(stored) if stored else None
             offset = None if peer is None else peer.offset

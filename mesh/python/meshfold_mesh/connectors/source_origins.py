@@ -4,18 +4,20 @@ Invariant: a gap or a backlog is stated before the readings that could make a re
 """
 
 import contextlib
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
 from meshfold_core.durations import instant_ns
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.ports.connectors import Reading, Readings
+from meshfold_mesh.connectors.history_wait import HOLDING_LEVEL, HistoryWait, origin_of
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.read_progress import ReadProgress
 from meshfold_mesh.connectors.reading_run import ReadingRun
 from meshfold_mesh.connectors.source_gaps import SourceGaps
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
-from meshfold_mesh.durable.writing.writer_clock import BatchWriter, origin_number
+from meshfold_mesh.durable.writing.writer_clock import BatchWriter, is_bounded, origin_number
 from meshfold_native import Report
 
 __all__ = ("KEY_BYTES_MAX", "SourceOrigins", "is_valid_key", "own_time_ns")
@@ -43,13 +45,22 @@ def own_time_ns(reading: Reading) -> int | None:
 class SourceOrigins:
     """Use it while the publisher is `holding`. The readings of one read are between `begin` and `end`."""
 
-    def __init__(self, options: SourceOptions, share: DurablePublisher, progress: ReadProgress) -> None:
+    def __init__(
+        self,
+        options: SourceOptions,
+        share: DurablePublisher,
+        progress: ReadProgress,
+        now: Callable[[], float],
+    ) -> None:
         self._options = options
         self._share = share
         self._progress = progress
         self._catching_up = share.reporter.catching_up
         self.writer = BatchWriter(origin_number(options.name), options.max_age_ns)
         self.gaps = SourceGaps()
+        self.history = HistoryWait(now, self.gaps)
+        self._has_history = "history" in options.kinds
+        self._level = 0
         #: whether the times of the readings are from this node's clock
         self.is_stamping = False
         self._known: set[str | None] = set()
@@ -69,8 +80,9 @@ class SourceOrigins:
         """The latest time that a device has given a reading in this run, or -1."""
         return max(self._earlier_ns, self._newest_ns)
 
-    def begin(self, readings: Readings, now_ns: int) -> None:
-        """Begin with the readings of one read."""
+    def begin(self, readings: Readings, now_ns: int, level: int) -> None:
+        """Begin with the readings of one read, at the format level of the mesh."""
+        self._level = level
         self._count = len(readings.items)
         self._now_ns = now_ns
         self._earlier_ns = self.latest_ns
@@ -78,6 +90,9 @@ class SourceOrigins:
         if self.writer.is_stamped and not self.is_stamping:
             self.writer.is_stamped = all(reading.time is None for reading in readings.items)
         self.writer.has_positions |= any(reading.position for reading in readings.items[:1])
+        for reading in readings.items if self._has_history else ():
+            if reading.kind != "change" and is_valid_key(reading.key):
+                self.history.expect(reading)
         if readings.missing:
             self.gaps.add("source", None, now_ns)
 
@@ -97,8 +112,10 @@ class SourceOrigins:
     def _record_origin(self, reading: Reading, seq: int, time_ns: int | None) -> None:
         time_ns = self._now_ns if time_ns is None else time_ns
         origin = reading.key
-        if reading.partition is not None:
-            origin = reading.partition
+        if self._has_history:
+            self._record_wait(reading, seq, time_ns)
+        if reading.partition is not None or self._has_history:
+            origin = origin_of(reading)
             self.writer.partitions[seq] = _partition_number(origin)
         if origin not in self._known:
             if len(self._known) >= ORIGINS_MAX:
@@ -110,6 +127,15 @@ class SourceOrigins:
         if self._has_rejected:
             self._end_rejected(place)
         self._last = place
+
+    def _record_wait(self, reading: Reading, seq: int, time_ns: int) -> None:
+        age_ns = self.writer.max_age_ns
+        if age_ns is not None and is_bounded(age_ns):
+            # Only the reports of the clock advance the watermark.
+            if reading.kind == "history" and time_ns < self._now_ns - age_ns:
+                self.gaps.add("source", time_ns, time_ns, reading.key)
+        elif self.history.record(reading, time_ns, can_hold=self._level >= HOLDING_LEVEL):
+            self.writer.held.add(seq)
 
     def record_not_good(self, reading: Reading) -> None:
         """Record a reading without a value."""
@@ -174,6 +200,9 @@ class SourceOrigins:
         writer = self.writer
         writer.partitions.clear()
         writer.offsets.clear()
+        writer.held.clear()
+        if (report := self.history.end(writer.source)) is not None:
+            self._share.add_held_report(writer, report.encode())
         if self.has_caught_up:
             self._catching_up.discard(writer.source)
             self._share.add_held_report(writer, Report().caught_up(2**63 - 1, writer.source).encode())

@@ -70,7 +70,7 @@ class SourceOutages:
         self._has_changed = True
 
     def record_value(self, key: str | None, time_ns: int) -> None:
-        """Record an event."""
+        """Record that a tag has a value from a time on."""
         if self._returned is not None and key not in self._returned:
             self._returned[key] = self._measured_at(time_ns, self._downtimes.of(self._source))
         if key in self._tags:

@@ -7,7 +7,8 @@ from typing import Final
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of
-from meshfold_core.ports.connectors import CollectsReadings, Setup, Source, TakesSetpoints
+from meshfold_core.ports.connectors import CollectsReadings, Readings, Setup, Source, TakesSetpoints
+from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.connectors.claimed_keys import ClaimedKeys
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.read_progress import BACKLOG_READINGS, ReadProgress
@@ -20,6 +21,7 @@ from meshfold_mesh.durable.disk.committer import Committer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.rpc.election import Election
 
 __all__ = ("SourceRunner",)
@@ -40,6 +42,7 @@ class SourceRunner(ConnectorRunner):
         self,
         *,
         me: ThisNode,
+        trust: MeshTrust,
         parent: Scope,
         committer: Committer,
         shares: Sequence[DurablePublisher],
@@ -51,7 +54,9 @@ class SourceRunner(ConnectorRunner):
         election: Election | None,
         earlier: EarlierRuns | None,
     ) -> None:
-        super().__init__(parent, options.name, me.name, options.route, election)
+        super().__init__(parent, options.name, options.route, election)
+        self._me = me
+        self._trust = trust
         self._graph = me.graph
         self._shutdown = me.shutdown
         self._serve = serve
@@ -61,7 +66,7 @@ class SourceRunner(ConnectorRunner):
         self._claimed_keys = claimed_keys
         self._progress = ReadProgress(source, self._loop.time)
         self._store = SourceStore(
-            graph=me.graph,
+            me=me,
             committer=committer,
             shares=shares,
             options=options,
@@ -70,6 +75,7 @@ class SourceRunner(ConnectorRunner):
             earlier=earlier,
             taken_keys=claimed_keys.taken,
         )
+        self._client = ""
         self._setup = Setup(self.name, self._client, self.route)
         self._problems = me.graph.problems.part(self._what, self._redact)
         self._scope.defer(self._problems.close)
@@ -79,6 +85,14 @@ class SourceRunner(ConnectorRunner):
     def _redact(self, text: str) -> str:
         return self._setup.redact(text)
 
+    async def _prepare_standby(self) -> None:
+        await poll_until(lambda: self._trust.policy.was_confirmed)
+        self._client = self._client or await self._store.choose_client()
+
+    async def _load(self) -> None:
+        self._client = self._client or await self._store.choose_client()
+        await self._store.open(replays=self._source.replays)
+
     async def _work(self) -> None:
         options = self.options
         source = self._source
@@ -86,8 +100,7 @@ class SourceRunner(ConnectorRunner):
         async with self._scope.child("reading") as scope:
             store.share.reporter.add_source(store.number, self._progress.lag_s)
             scope.defer(partial(store.share.reporter.remove_source, store.number))
-            begin = partial(store.open, replays=source.replays)
-            while error := await scope.attempt("state", begin, problem=f"{self._what} cannot start"):
+            while error := await scope.attempt("state", self._load, problem=f"{self._what} cannot start"):
                 self._fail(error)
                 await self._back_off()
             scope.defer(partial(self._problems.clear, "tags", stopped=True))
@@ -113,6 +126,8 @@ class SourceRunner(ConnectorRunner):
                     save_offset=store.save_offset,
                     counters=self._tally,
                     problems=self._problems,
+                    format_level=self._me.format_level,
+                    identities=dict(store.identities),
                 )
                 await self._connection(setup, partial(self._use, setup, setpoints), source.close)
                 await self._mark_gap(self._last_error)
@@ -126,6 +141,10 @@ class SourceRunner(ConnectorRunner):
     async def _use(self, setup: Setup, setpoints: SetpointWriter | None) -> None:
         async with asyncio.timeout(OPEN_S):
             await self._source.open(setup)
+        if setup.replaced:
+            missing = f"{', '.join(setup.replaced):.200} was recreated, and is read from its start"
+            await self._store.save(Readings((), missing=missing), {})
+            self._report_gap(missing)
         self._connected()
         self._store.qualities.restart_silence(self._loop.time())
         writing = [] if setpoints is None else [setpoints.serve(setup)]
@@ -149,7 +168,9 @@ class SourceRunner(ConnectorRunner):
             next_s = self._scope.tick.after(self.options.linger_s)
             await self._claimed_keys.claim(readings.items)
             await self._store.prepare(readings, self._scope)
-            await self._store.save(readings, is_stamped=getattr(source, "stamps_readings", False))
+            await self._store.save(
+                readings, self._setup.identities, is_stamped=getattr(source, "stamps_readings", False)
+            )
             self.route_keys.record(self.name, readings.items)
             async with asyncio.timeout(OPEN_S):
                 await source.ack()
@@ -157,9 +178,7 @@ class SourceRunner(ConnectorRunner):
             if loop.time() - began_s > CHECK_INTERVAL_S:
                 self._store.qualities.restart_silence(loop.time())
             if readings.missing:
-                self._tally["gaps"] += 1
-                text = f"readings may be missing: {readings.missing} (this is shown until it restarts)"
-                self._problems.report("gap", text, severity="warning")
+                self._report_gap(readings.missing)
             await self._check_silence(began_s)
             saved_s = loop.time()
             if collector is not None:
@@ -167,6 +186,11 @@ class SourceRunner(ConnectorRunner):
                 self._progress.record_collection(loop.time() - saved_s)
             elif len(readings.items) < BACKLOG_READINGS:
                 await asyncio.sleep(next_s - saved_s)
+
+    def _report_gap(self, reason: str) -> None:
+        self._tally["gaps"] += 1
+        text = f"readings may be missing: {reason} (this is shown until it restarts)"
+        self._problems.report("gap", text, severity="warning")
 
     async def _watch(self) -> None:
         works_s = self._loop.time() + (0.0 if self._source.replays else QUIET_S)

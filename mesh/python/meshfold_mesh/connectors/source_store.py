@@ -1,7 +1,7 @@
 """Publishes the readings of one source, and saves its offset atomically with them.
 
 Invariant: one transaction contains the events of a group of readings on all three routes, their offset, and
-their ids. None of those events is sent before the transaction commits.
+their ids and last values. None of those events is sent before the transaction commits.
 
 The actors of a gateway are not part of it, but read the outbox as a consumer. Otherwise each read would write
 their states, and a retry would stall the source.
@@ -17,15 +17,16 @@ import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, QueueFull, WiringError, WouldBlock
-from meshfold_core.graph import Graph
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_core.text import encodable
 from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.connectors.client_names import ClientNames
+from meshfold_mesh.connectors.last_values import LastValues
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.quality_tracker import TAGS_MAX, QualityChange, QualityTracker
 from meshfold_mesh.connectors.read_progress import ReadProgress
@@ -34,11 +35,12 @@ from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
 from meshfold_mesh.connectors.source_origins import KEY_BYTES_MAX, SourceOrigins, is_valid_key
 from meshfold_mesh.connectors.source_outages import SourceOutages
-from meshfold_mesh.connectors.source_repeats import SourceRepeats
+from meshfold_mesh.connectors.source_repeats import STAMP_NS, SourceRepeats
 from meshfold_mesh.durable.disk.committer import Committer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.writing.outage import outage_reports
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
+from meshfold_mesh.member.this_node import ThisNode
 
 __all__ = ("SourceStore",)
 
@@ -49,6 +51,7 @@ _NUMBERS: Final = (float, int)
 _INVALID_KEY: Final = f"its key is not a printable string of at most {KEY_BYTES_MAX} bytes"
 _INVALID: Final = (MeshfoldError, ValueError, TypeError, OverflowError)
 _GOOD_TAGS: Final = Codec("source.good_tags", list[str | None])
+_IDENTITIES: Final = VersionedCodec("source.identities", dict[str, str], since=5)
 
 
 class _SavedSource(msgspec.Struct, array_like=True):
@@ -75,7 +78,7 @@ class SourceStore:
     def __init__(
         self,
         *,
-        graph: Graph,
+        me: ThisNode,
         committer: Committer,
         shares: Sequence[DurablePublisher],
         options: SourceOptions,
@@ -86,7 +89,8 @@ class SourceStore:
     ) -> None:
         self._taken_keys = taken_keys
         self._progress = progress
-        self._graph = graph
+        self._me = me
+        self._graph = me.graph
         self._committer = committer
         # All sources lock the publishers in the same order, to avoid deadlocks.
         self._shares = sorted(shares, key=lambda share: share.route.address)
@@ -99,10 +103,17 @@ class SourceStore:
         self._key = f"source/{options.route.address}/{options.name}"
         self._saved = _SavedSource()
         self._ids = RecentIds("", options.ids_max, ())
+        #: None while the source has no snapshots
+        self._last: LastValues | None = None
+        #: a snapshot up to this time may have been published before, if its key has no last value
+        self._unknown_ns = 0
+        #: see `Setup.is_replaced`. They belong to `offset`
+        self.identities: dict[str, str] = {}
+        self._stored_identities: dict[str, str] = {}
         self.qualities = QualityTracker(follows_good=False)
         self.last_rejection = ""
         self._valid_keys: set[str | None] = set()
-        self._origins = SourceOrigins(options, self.share, progress)
+        self._origins = SourceOrigins(options, self.share, progress, committer.scope.loop.time)
         self._repeats = None if earlier is None else SourceRepeats(options.name, earlier, self._origins.gaps)
         self._origins.writer.replays = earlier is not None
         # After a crash, a row that was sent and not written would look like one that a restore has lost.
@@ -120,6 +131,24 @@ class SourceStore:
         """When readings were last saved in any run, or 0 if never."""
         return self._saved.read_ns
 
+    async def choose_client(self) -> str:
+        """Return the name for its peer, which the first run saves. It raises the errors of `LocalStore`.
+
+        With failover, call it before the election, and once the format level of the mesh is known.
+        """
+        store = self._committer.store
+        key = f"{self._key}/client"
+        await self._committer.wait_for_writes()
+        if saved := await store.get(key):
+            return saved.decode()
+        failover = self._options.failover
+        names = ClientNames.of(self._me, self._options.name, failover=failover)
+        has_session = await store.get(self._key) or (failover and self._me.format_level < _IDENTITIES.since)
+        client = names.without_mesh if has_session else names.default
+        # Any offset is written after it.
+        self._committer.write((), {key: client.encode()})
+        return client
+
     async def open(self, *, replays: bool) -> None:
         """Load the saved state, including writes by a run in this process that has just ended.
 
@@ -134,6 +163,9 @@ class SourceStore:
             self._saved = _SOURCE.decode(value)
         prefix = f"{self._key}/ids/"
         self._ids = RecentIds(prefix, self._options.ids_max, await store.scan(prefix))
+        identities = await store.get(f"{self._key}/identities")
+        self.identities = self._stored_identities = _IDENTITIES.decode(identities) if identities else {}
+        await self._load_last_values()
         outages = await store.get(f"{self._key}/outages")
         self._outages = SourceOutages(self.share.reporter, self.number, replays=replays, saved=outages)
         follows_good = not replays or self._options.silent_s is not None
@@ -144,14 +176,28 @@ class SourceStore:
             self._repeats.caught_up_ns = self._saved.caught_up_ns
             self._repeats.elected_ns = SystemClock.wall_ns() if self._options.failover else 0
 
+    async def _load_last_values(self) -> None:
+        options = self._options
+        self._origins.history.unknown_ns = self.read_ns
+        if "snapshot" not in options.kinds:
+            return
+        prefix = f"{self._key}/last/"
+        saved = await self._committer.store.scan(prefix)
+        self._last = LastValues(options.route, prefix, saved, is_current=not options.failover)
+        follows_others = options.failover or (self._me.predecessors and not saved)
+        self._unknown_ns = 2**63 if follows_others else 0 if saved else self.read_ns
+
     async def prepare(self, readings: Readings, scope: Scope) -> None:
         """Wait until it knows which of the readings earlier runs have stored."""
         if self._repeats is not None:
             await self._repeats.prepare(readings, scope)
 
-    async def save(self, readings: Readings, *, is_stamped: bool = False) -> None:
+    async def save(
+        self, readings: Readings, identities: Mapping[str, str], *, is_stamped: bool = False
+    ) -> None:
         """Publish readings, and wait without a timeout until they are on disk.
 
+        :param identities: those of what their offset refers to
         :param is_stamped: whether their times are from this node's clock
         :raises WiringError: if the program has closed the bridge of one of the source's routes
         :raises GrantRevoked: if the node was retired. The peer then keeps the readings
@@ -164,7 +210,7 @@ class SourceStore:
                 for share in self._shares
             )
         )
-        await (await self._submit(readings, ())).wait()
+        await (await self._submit(readings, (), identities)).wait()
 
     async def save_offset(self, offset: bytes) -> None:
         """See `Setup.save_offset`."""
@@ -194,29 +240,39 @@ class SourceStore:
             await self._submit(None, changes)
 
     async def end_backlog(self) -> None:
-        """State that the source has caught up, if a pause shows that."""
+        """State that the source has caught up, if a pause shows that, and end the waits for history."""
         if self._repeats is not None and self._progress.has_ended_replay:
             self._repeats.record_caught_up(SystemClock.wall_ns())
-        if self._origins.has_caught_up and self._closed_share() is None:
+        is_due = self._origins.has_caught_up or self._origins.history.is_due
+        if is_due and self._closed_share() is None:
             await self._submit(None, ())
 
-    async def _submit(self, readings: Readings | None, changes: Sequence[QualityChange]) -> asyncio.Event:
+    async def _submit(
+        self,
+        readings: Readings | None,
+        changes: Sequence[QualityChange],
+        identities: Mapping[str, str] | None = None,
+    ) -> asyncio.Event:
         """Run a transaction that is shielded from cancellation, because published events cannot be withdrawn.
 
         Only the shutdown of the node interrupts it, and then none of its events is written.
         """
-        transaction = self._transaction(readings, [*changes])
+        transaction = self._transaction(readings, [*changes], dict(identities or {}))
         return await asyncio.shield(
             self._committer.scope.isolate(f"saving {self._options.name}", transaction)
         )
 
-    async def _transaction(self, readings: Readings | None, changes: list[QualityChange]) -> asyncio.Event:
+    async def _transaction(
+        self, readings: Readings | None, changes: list[QualityChange], identities: dict[str, str]
+    ) -> asyncio.Event:
         async with self._holding():
             # These are the events of `publish`.
             await poll_until(lambda: self.share.state == "closed" or self.share.seal_held())
             self._require_open()
             if readings is not None:
                 changes += await self._take_all(readings)
+                if readings.offset is not None:
+                    self.identities = identities
             for change in changes:
                 quality = Quality(
                     self._options.name, change.quality, encodable(change.reason, REASON_CHARS_MAX)
@@ -226,11 +282,22 @@ class SourceStore:
             self._require_open()
             self._origins.report_after()
             values = self._ids.take_values() | {self._key: _SOURCE.encode(self._saved)}
+            values |= self._take_newer_values()
             if changes:
                 values[f"{self._key}/good"] = _GOOD_TAGS.encode(self.qualities.good)
             if (outages := self._outages.take_state()) is not None:
                 values[f"{self._key}/outages"] = outages
             return self._committer.write((), values)
+
+    def _take_newer_values(self) -> dict[str, bytes]:
+        """Return the updates that wait for their format level. A saved one shows that the mesh has it."""
+        level = self._me.format_level
+        values = {} if self._last is None else self._last.take_values(level)
+        stored = self._stored_identities
+        if self.identities != stored and (stored or level >= _IDENTITIES.since):
+            values[f"{self._key}/identities"] = _IDENTITIES.encode(self.identities, _IDENTITIES.since)
+            self._stored_identities = self.identities
+        return values
 
     @contextlib.asynccontextmanager
     async def _holding(self) -> AsyncGenerator[None]:
@@ -266,7 +333,7 @@ class SourceStore:
         now_ns = SystemClock.wall_ns()
         now_s = asyncio.get_running_loop().time()
         changes: list[QualityChange] = []
-        self._origins.begin(readings, now_ns)
+        self._origins.begin(readings, now_ns, self._me.format_level)
         if self._repeats is not None and not self._saved.has_read:
             self._origins.record_replay(self._repeats.replay_start(readings))
         if readings.missing:
@@ -279,6 +346,7 @@ class SourceStore:
         while True:
             run, other = self._admit(remaining, now_ns)
             await self._publish_run(run, changes, now_ns, now_s)
+            self._record_measured(run.confirmed, [now_ns] * len(run.confirmed), changes, now_ns, now_s)
             if other is None:
                 break
             reading, reason = other
@@ -314,7 +382,7 @@ class SourceStore:
         for reading in readings:
             key = reading.key
             if reading.id is not None and not self._ids.add(key, reading.id):
-                self._tally["repeated"] += 1
+                self._skip(reading, run)
                 continue
             if reading.quality == "refused":
                 return run, (reading, reading.reason)
@@ -326,17 +394,42 @@ class SourceStore:
                 if reading.time is not time:
                     time_ns = self._options.checked_time(reading.time, now_ns)
                     time = reading.time
-                if repeats is not None and repeats.is_repeat(reading, time_ns, now_ns):
-                    self._tally["repeated"] += 1
-                    continue
                 if type(reading.value) not in _NUMBERS:
                     _check_size(route, reading.value)
+                if (repeats is not None and repeats.is_repeat(reading, time_ns, now_ns)) or (
+                    reading.kind != "change" and self._is_known(reading, time_ns, run, now_ns)
+                ):
+                    self._skip(reading, run)
+                    continue
             except _INVALID as error:
                 return run, (reading, str(error) if is_valid_key(key) else _INVALID_KEY)
             run.readings.append(reading)
             run.times.append(time_ns)
             run.offsets.append(b"" if repeats is None else repeats.digest)
         return run, None
+
+    def _skip(self, repeat: Reading, run: ReadingRun) -> None:
+        self._tally["repeated"] += 1
+        if repeat.kind == "snapshot" and repeat.quality == "good" and is_valid_key(repeat.key):
+            run.confirmed.append(repeat.key)
+
+    def _is_known(self, reading: Reading, time_ns: int | None, run: ReadingRun, now_ns: int) -> bool:
+        """Return whether a snapshot repeats the last value of its key, or history repeats its last reading.
+
+        A snapshot for which that is unknown is a gap.
+        """
+        last = self._last
+        if last is None or reading.id is not None:
+            return False
+        is_snapshot = reading.kind == "snapshot"
+        if (index := run.last_current(reading.key)) is not None:
+            return run.readings[index].value == reading.value and (is_snapshot or run.times[index] == time_ns)
+        if reading.key in last:
+            return last.has(reading.key, reading.value, None if is_snapshot else time_ns or now_ns)
+        if is_snapshot and (last.is_full or (time_ns or now_ns) <= self._unknown_ns):
+            until_ns = now_ns + STAMP_NS if time_ns is None else time_ns
+            self._origins.gaps.add("repeat", time_ns or now_ns, until_ns, reading.key)
+        return False
 
     def _check_key(self, key: str | None) -> None:
         if not is_valid_key(key):
@@ -396,11 +489,26 @@ class SourceStore:
             return
         self._tally["published"] += len(run.readings)
         self._origins.record(run, first_seq)
-        keys = run.keys
-        for key, time_ns in zip(keys, run.times, strict=True) if self._outages else ():
+        if self._last is not None:
+            self._last.record(run)
+        if "history" in self._options.kinds:
+            run = run.without_history()
+        self._record_measured(run.keys, run.times, changes, now_ns, now_s, event_ns)
+
+    def _record_measured(
+        self,
+        keys: Sequence[str | None],
+        times: Sequence[int | None],
+        changes: list[QualityChange],
+        now_ns: int,
+        now_s: float,
+        event_ns: int = 0,
+    ) -> None:
+        """Record that keys have current values, which ends their outages and makes them good."""
+        for key, time_ns in zip(keys, times, strict=True) if self._outages else ():
             self._outages.record_value(key, event_ns if time_ns is None else time_ns)
         if not self.qualities.heard_again(keys, now_s):
-            for key, time_ns in zip(keys, run.times, strict=True):
+            for key, time_ns in zip(keys, times, strict=True):
                 if change := self.qualities.heard(key, now_s, self._good_since(time_ns, now_ns)):
                     changes.append(change)
 
@@ -412,6 +520,8 @@ class SourceStore:
             time_ns = self._options.checked_time(reading.time, now_ns)
         self._tally["not_good"] += 1
         self._origins.record_not_good(reading)
+        if reading.kind == "history":
+            return None
         # Without a message or a time, it is about the connection, and the source will read what it misses.
         is_replayed = self._outages.replays and reading.raw is None and reading.time is None
         if reading.key is not None:

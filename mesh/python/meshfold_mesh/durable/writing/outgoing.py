@@ -229,6 +229,7 @@ class DurablePublisher(Publisher):
             published_ns=now_ns,
             bounded=is_bounded(writer.max_age_ns),
             names=[writer.partitions.get(seq, 0) for seq in numbers] if writer.partitions else None,
+            explicit=writer.held.intersection(numbers) if writer.held else None,
         )
 
     def _halt(self) -> None:

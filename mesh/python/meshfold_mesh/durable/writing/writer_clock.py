@@ -46,6 +46,8 @@ class BatchWriter:
     is_stamped: bool = True
     #: by the sequence number of an event: its partition
     partitions: dict[int, int] = field(default_factory=dict[int, int])
+    #: the sequence numbers of the events that do not advance the watermarks of their origins
+    held: set[int] = field(default_factory=set[int])
     #: by the sequence number of an event: its entry in `EntryHeader.offsets`
     offsets: dict[int, bytes] = field(default_factory=dict[int, bytes])
     #: see `Source.replays`, and whether its readings have had a `position`
