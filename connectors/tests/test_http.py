@@ -21,7 +21,7 @@ from connectors.tests.support.direct import (
     read_until,
 )
 from connectors.tests.support.http_server import Answer, HttpServer, Request
-from meshfold.connectors import HttpSink, HttpSource, Setup, Sink, Source
+from meshfold.connectors import HttpSink, HttpSource, Influx, Setup, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
 from meshfold.core import Graph, Retry
 from meshfold.core.errors import ConfigError, Rejected
@@ -346,6 +346,34 @@ async def test_a_retried_batch_keeps_its_key_although_events_have_joined(server:
         [json.loads(line)["value"] for line in request.body.splitlines()] for request in server.requests
     ]
     assert (batches, keys[0] == keys[1] != keys[2]) == ([[1, 2], [1, 2], [3]], True)
+
+
+async def test_a_conflict_is_retried_only_after_an_unknown_outcome(server: HttpServer) -> None:
+    await serve(server, (504, b"", {}), (409, b"running", {}), (200, b"", {}), (409, b"exists", {}))
+    sink, (first, second) = HttpSink(server.url), events_of(NUMBERS, 1.0, 2.0)
+    async with opened(sink):
+        for status in ("504", "409"):
+            with pytest.raises(ConfigError, match=status):
+                await sink.write([first], b"")
+        await sink.write([first], b"")
+        with pytest.raises(Rejected, match="exists"):
+            await sink.write([second], b"")
+
+
+async def test_influxdb_2_names_a_conflict_at_the_end_of_a_long_response(server: HttpServer) -> None:
+    conflict = (
+        "failure writing points to database: partial write: field type conflict: input field"
+        f' "value" on measurement "{"m" * 100}" is type float, already exists as type integer dropped=1'
+    )
+    server.answer = lambda request: (
+        (422, {"code": "unprocessable entity", "message": conflict}, {})
+        if b" value=" in request.body
+        else (204, b"", {})
+    )
+    await server.start()
+    async with opened(sink := Influx(f"{server.url}/api/v2/write?bucket=b", measurement="m" * 100)):
+        await sink.write(events_of(NUMBERS, 1.5), b"")
+    assert b" value_float=1.5" in server.requests[-1].body
 
 
 async def test_the_url_can_have_the_device_and_the_key(server: HttpServer) -> None:

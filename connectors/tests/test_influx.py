@@ -164,14 +164,16 @@ async def test_nested_values_tags_overwrites_and_a_conflict_of_one_event(peer: I
         for _ in range(2):
             await sink.write([*events, publish({"energy": None})], b"")
         assert (setup.counters["empty"], setup.problems.open()) == (2, [])
-        await sink.write([publish({"at": {"room": "b"}, "energy": {"watt": [1.5]}})], b"")
-        assert "at.room=b" in setup.problems.lines()[0]
+        with pytest.raises(Rejected, match="overwrite .*at.room=b"):
+            await sink.write(
+                [publish({"at": {"room": room}, "energy": {"watt": [1.5]}}) for room in "bc"], b""
+            )
         with pytest.raises(Rejected, match="conflict"):
             await sink.write([publish({"energy": {"watt": ["off"]}})], b"")
     finally:
         await sink.close()
     rows = await peer.query('SELECT "at.room", "energy.watt.0", "energy.watt.1" FROM plugs')
-    assert sorted(rows) == [[7, "a", 1, 2.5], [7, "b", 1.5, 2.5]]
+    assert sorted(rows) == [[7, "a", 1, 2.5], [7, "b", 1, 2.5], [7, "c", 1.5, None]]
 
 
 async def test_an_int_that_has_become_a_float_is_written_beside_the_old_field(peer: InfluxDb) -> None:

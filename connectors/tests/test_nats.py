@@ -22,8 +22,9 @@ from connectors.tests.support.direct import (
     read_until,
 )
 from connectors.tests.support.real_peers import Server
-from meshfold.connectors import NatsSink, NatsSource, Sink, Source
+from meshfold.connectors import NatsSink, NatsSource, Setup, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
+from meshfold.core.errors import ConfigError, Rejected
 from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
 from meshfold_mesh.transport.broker import find_server
 
@@ -143,6 +144,29 @@ async def test_two_sinks_of_one_route_both_reach_a_stream(stored: Stored) -> Non
             await sink.write(events, b"")
     async with stored.client() as client:
         assert (await client.jetstream().stream_info("LINE")).state.messages == 2
+
+
+@pytest.mark.parametrize("stream", [None, "LINE"])
+async def test_a_subject_that_is_denied_or_not_stored_rejects_only_its_events(
+    server: Nats, stream: str | None
+) -> None:
+    user = '{ user: a, password: b, permissions: { publish: { deny: ["line.Denied"] } } }'
+    with (server.folder / "conf").open("a") as settings:
+        settings.write(f"authorization {{ users: [{user}] }}\nno_auth_user: a\n")
+    await server.start()
+    async with server.client() as client:
+        await client.jetstream().add_stream(name="LINE", subjects=["line.denied", "line.Denied", "line.a"])
+    events = [events_of(NUMBERS, 1.0, key=key)[0] for key in ("denied", "Denied", "other", "a")]
+    sink = NatsSink(server.url, subject="line.{key}", stream=stream)
+    await sink.open(setup := Setup("tested", "tested", NUMBERS))
+    with pytest.raises(Rejected, match="denies line.Denied"):
+        await sink.write(events, b"")
+    await sink.close()
+    outcomes = setup.outcomes.take()
+    assert [outcomes[id(event)] is None for event in events] == [True, False, stream is None, True]
+    async with opened(sink := NatsSink(server.url, subject="line.Denied", stream=stream)):
+        with pytest.raises(ConfigError, match="denies"):
+            await sink.write(events, b"")
 
 
 async def keep_three(server: Stored) -> None:

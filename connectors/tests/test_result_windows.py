@@ -44,6 +44,8 @@ async def test_a_parquet_file(tmp_path: Path) -> None:
     async with opened(sink := Parquet(tmp_path), RESULTS):
         await sink.write([*events_of(RESULTS, 1.0), hourly_result(RESULTS, 22)], b"1")
     (file,) = tmp_path.glob("*.parquet")
+    schema = pq.read_schema(file)
+    assert schema.field("time").type.unit == "us" and "state_early" in schema.names
     assert pq.read_table(file, columns=["window_start", "window_end"]).to_pydict() == {
         "window_start": [None, datetime(1970, 1, 1, 22, tzinfo=UTC)],
         "window_end": [None, datetime(1970, 1, 1, 23, tzinfo=UTC)],

@@ -2,7 +2,9 @@
 
 import asyncio
 import hashlib
+import time
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from typing import Any, ClassVar, Final, Literal
 from urllib.parse import quote
 
@@ -24,8 +26,8 @@ _NOT_THE_EVENT: Final = frozenset((401, 405, 406, 407, 408, 415, 421, 423, 425, 
 #: The same, unless the URL depends on the event.
 _ABOUT_THE_URL: Final = frozenset((403, 404, 410))
 _JSON_KINDS: Final = ("json", "float", "int", "bool")
-#: The number of events whose outcome is remembered until the node knows it, too.
-OUTCOMES_MAX: Final = 65_536
+#: For so many seconds, a conflict can mean that an earlier request with the same key is still running.
+CONFLICT_S_MAX: Final = 300.0
 
 
 class HttpSink:
@@ -38,7 +40,8 @@ class HttpSink:
     After a connection error, a redirect, a status of 5xx or 429, or a rejected login, the sink waits, for as
     long as `Retry-After` says, and creates no dead letter. An event that the server rejects, such as with 400
     or 422, becomes a dead letter, and the others of its batch are sent. The statuses 403, 404 and 410 reject
-    an event only if the URL depends on it.
+    an event only if the URL depends on it. After a request without a response, 409 is retried for five
+    minutes, because the server may still be processing that request.
 
     Requires the `http` extra.
 
@@ -95,15 +98,15 @@ class HttpSink:
         self._format = format
         self._envelope = envelope
         self.batch = 50 if format == "single" else 500
-        #: By event id: why it was rejected, or "" if it was accepted. The node repeats or bisects a write
-        #: that has failed, and these events need no further request.
-        self._outcomes: dict[str, str] = {}
         #: the ids of the batch whose outcome is unknown
         self._unanswered: list[str] = []
+        #: when the server has first responded to its retry with a conflict
+        self._conflict_s: float | None = None
 
     async def open(self, setup: Setup) -> None:
         """See `Sink.open`."""
         self._name = setup.name
+        self._outcomes = setup.outcomes
         await self._client.open(setup)
         kind = setup.route.schema.kind
         if self._format == "lines":
@@ -119,26 +122,25 @@ class HttpSink:
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
-        outcomes = self._outcomes
-        while len(outcomes) > OUTCOMES_MAX + len(events):
-            del outcomes[next(iter(outcomes))]
-        while open_events := [event for event in events if outcomes.get(event.id) != ""]:
-            if reason := outcomes.get(open_events[0].id):
-                if len(events) == 1:
-                    del outcomes[events[0].id]
-                raise Rejected(reason)
-            await self._send(self._next_request(open_events))
-        for event in events:
-            outcomes.pop(event.id, None)
+        messages = self._outcomes.encode(events, self._message_of)
+        size = 1
+        if self._format != "single":
+            # A retry must have the same idempotency key, although the node may have added events.
+            ids = [event.id for event, _ in messages[: len(self._unanswered)]]
+            if ids and ids == self._unanswered:
+                await self._send(messages[: len(ids)])
+                del messages[: len(ids)]
+            size = len(events)
+        for first in range(0, len(messages), size):
+            await self._send(messages[first : first + size])
+        self._outcomes.raise_if_rejected(events)
 
-    def _next_request(self, events: list[Event[Any]]) -> list[Event[Any]]:
-        if self._format == "single":
-            return events[:1]
-        # A retry must have the same idempotency key, although the node may have added events.
-        same = events[: len(self._unanswered)]
-        return same if same and [event.id for event in same] == self._unanswered else events
+    def _message_of(self, event: Event[Any]) -> tuple[str, bytes]:
+        encode = payload_of if self._format == "single" else json_of
+        return name_for(self._url, event, "", escape=_escape), encode(event, envelope=self._envelope)
 
-    async def _send(self, events: list[Event[Any]]) -> None:
+    async def _send(self, messages: list[tuple[Event[Any], tuple[str, bytes]]]) -> None:
+        events = [event for event, _ in messages]
         ids = [event.id for event in events]
         key = ids[0] if self._format == "single" else hashlib.sha256(" ".join(ids).encode()).hexdigest()
         headers = {
@@ -147,14 +149,22 @@ class HttpSink:
             **trace_headers(*events),
             **partial_headers(*events),
         }
-        url = name_for(self._url, events[0], "", escape=_escape)
-        body = self._body(events)
+        url = messages[0][1][0]
+        body = self._body([data for _, (_, data) in messages])
+        is_retry = ids == self._unanswered
         self._unanswered = ids
         try:
             response = await self._client.request(self._method, url, body, headers)
         except ConnectionError as error:
             # Unlike other errors, this one never counts as an attempt of the events.
             raise ConfigError(str(error), fix="check the server and the network", item="url") from None
+        if is_retry and response.status == HTTPStatus.CONFLICT:
+            self._conflict_s = self._conflict_s or time.monotonic()
+            if time.monotonic() < self._conflict_s + CONFLICT_S_MAX:
+                raise ConfigError(
+                    response.summary, fix="wait until it has ended the first request", item="url"
+                )
+        self._conflict_s = None
         if not response.is_success and not self._rejects_events(response.status):
             fix = "check the server, the URL and the login"
             if httpx.codes.is_server_error(response.status):
@@ -162,8 +172,11 @@ class HttpSink:
                 fix = f"check the server. If an event causes this, run `{skip}`"
             raise ConfigError(response.summary, fix=fix, item="url")
         self._unanswered = []
-        if response.is_success or len(events) == 1:
-            self._outcomes |= dict.fromkeys(ids, "" if response.is_success else response.summary)
+        if response.is_success:
+            for event in events:
+                self._outcomes.written(event)
+        elif len(events) == 1:
+            self._outcomes.rejected(events[0], response.summary)
         else:
             raise Rejected(response.summary)
 
@@ -172,10 +185,9 @@ class HttpSink:
             return has_placeholder(self._url)
         return httpx.codes.is_client_error(status) and status not in _NOT_THE_EVENT
 
-    def _body(self, events: list[Event[Any]]) -> bytes:
+    def _body(self, documents: list[bytes]) -> bytes:
         if self._format == "single":
-            return payload_of(events[0], envelope=self._envelope)
-        documents = [json_of(event, envelope=self._envelope) for event in events]
+            return documents[0]
         return b"[%b]" % b",".join(documents) if self._format == "array" else b"\n".join([*documents, b""])
 
     async def close(self) -> None:

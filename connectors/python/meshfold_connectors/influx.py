@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final
 from urllib.parse import parse_qs
 
-from meshfold_connectors.http_client import HttpClient, HttpLogin, http_endpoint, url_of
+from meshfold_connectors.http_client import HttpClient, HttpLogin, Response, http_endpoint, url_of
 from meshfold_connectors.influx_points import Point, PointEncoder, RecentPoints, RecentResults, escaped
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
@@ -21,12 +21,15 @@ __all__ = ("Influx",)
 
 #: Status codes that reject the data itself: it is invalid, too large, or conflicts with a field's type.
 _PERMANENT_ERRORS: Final = (400, 413, 422)
+_TOO_LARGE: Final = 413
+#: So much of a response is classified.
+_RESPONSE_BYTES_MAX: Final = 1 << 16
 _OPTIONS: Final = frozenset(("db", "rp", "org", "orgID", "bucket", "consistency"))
-_TYPE_CONFLICT: Final = re.compile(r'input field "(.+?)" on .*? is type (\w+), already exists as type (\w+)')
-#: Responses that concern particular points.
-_POINT_ERRORS: Final = re.compile(
-    "with 413|type conflict|retention|unable to parse|limit exceeded|invalid field"
+_TYPE_CONFLICT: Final = re.compile(
+    r'input field "(.{1,1024}?)" on .{0,1024}? is type (\w+), already exists as type (\w+)'
 )
+#: Responses that concern particular points.
+_POINT_ERRORS: Final = re.compile("type conflict|retention|unable to parse|limit exceeded|invalid field")
 
 
 class Influx:
@@ -41,14 +44,14 @@ class Influx:
     cannot escape are percent-encoded:
     a line break becomes `%0A`, and a trailing backslash `%5C`.
 
-    InfluxDB merges points with the same tags and time. If that replaces one of the last 20,000 values, the
-    sink counts the event as `overwritten`, and `meshfold status` shows a warning.
+    InfluxDB merges points with the same tags and time. An event that would replace one of the last 20,000
+    values that the sink has written since its start becomes a dead letter.
 
     The point of a window result has the boolean field `provisional`, and each update overwrites it. The
     line protocol cannot delete: if an update has other tags or fewer fields, the earlier ones remain. The
-    sink then counts it as `stale`, and `meshfold status` shows a warning. The boolean field `state_partial`
-    is true for an incomplete result. The integer fields `window_start` and `window_end` have the bounds of
-    its window, in ns.
+    sink then counts it as `stale`, and `meshfold status` shows a warning. The boolean fields `state_partial`
+    and `state_early` are true for an incomplete or early result. The integer fields `window_start` and
+    `window_end` have the bounds of its window, in ns.
 
     The results of a rewind overwrite the points with the same tags and time. Other earlier points remain.
 
@@ -130,46 +133,47 @@ class Influx:
         # Some servers reject a write without lines.
         await self._post([])
 
-    async def _post(self, points: Sequence[Point]) -> str:
-        """Write points. Return the server's reason if it rejects the data, and otherwise an empty string."""
+    async def _post(self, points: Sequence[Point]) -> Response | None:
+        """Write points. Return the response if the server rejects the data."""
         lines = "".join(map(Point.line, points)).encode()
         response = await self._client.request("POST", url_of(self._client.endpoint), lines)
         if response.is_success:
-            return ""
-        reason = response.summary.replace('\\"', '"')
+            return None
         if response.status in _PERMANENT_ERRORS:
-            return reason
-        raise ConfigError(reason, fix="check the server, the URL and the login", item="url")
+            return response
+        raise ConfigError(response.summary, fix="check the server, the URL and the login", item="url")
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
+        outcomes = self._setup.outcomes
         current = [event for event in last_updates(events) if not self._results.is_outdated(event)]
-        encoded = [(event, self._encoder.encode(event)) for event in current]
+        self._recent.begin()
+        encoded = outcomes.encode(current, self._point_of)
         points = [point for _, point in encoded if point.fields]
-        if points and (reason := await self._post(points)):
-            if self._widen(reason):
+        if points and (response := await self._post(points)):
+            text = response.body[:_RESPONSE_BYTES_MAX].decode(errors="replace").replace('\\"', '"')
+            if self._widen(text):
                 return await self.write(events, offset)
-            raise await self._classify(reason, self._last_point or points[-1])
-        counters = self._setup.counters
-        counters["empty"] += len(encoded) - len(points)
+            raise await self._classify(response, text, self._last_point or points[-1])
+        self._recent.commit()
+        self._setup.counters["empty"] += len(encoded) - len(points)
         self._last_point = points[-1] if points else self._last_point
         self._report_stale(encoded)
+        for event, _ in encoded:
+            outcomes.written(event)
+        outcomes.raise_if_rejected(events)
+
+    def _point_of(self, event: Event[Any]) -> Point:
+        point = self._encoder.encode(event)
         # A recomputed result is meant to overwrite its earlier point.
-        if overwriting := [
-            point
-            for event, point in encoded
-            if not event.provisional
-            and self._recent.add(point)
-            and Taint.STATE_RECOMPUTED not in event.taints
-        ]:
-            counters["overwritten"] += len(overwriting)
-            self._setup.problems.report(
-                "overwritten",
-                f"points that overwrote another with the same tags and time: {counters['overwritten']},"
-                f" the latest in {overwriting[-1].series:.100}",
-                fix="give each reading its own key or time, or set tag_fields",
-                severity="warning",
+        if not event.provisional and not self._recent.add(
+            point, replaces=Taint.STATE_RECOMPUTED in event.taints
+        ):
+            raise Rejected(
+                f"it would overwrite another event with the same time in {point.series:.100};"
+                " give each reading its own key or time, or set tag_fields"
             )
+        return point
 
     def _report_stale(self, written: Sequence[tuple[Event[Any], Point]]) -> None:
         results = ((event, point) for event, point in written if event.result_id is not None)
@@ -209,9 +213,10 @@ class Influx:
         encoder.widened.add(name)
         return True
 
-    async def _classify(self, reason: str, control: Point) -> Exception:
+    async def _classify(self, response: Response, text: str, control: Point) -> Exception:
         """Return `Rejected` if the server blames particular points, or still accepts the control point."""
-        if _POINT_ERRORS.search(reason) or not await self._post([control]):
+        reason = response.summary.replace('\\"', '"')
+        if response.status == _TOO_LARGE or _POINT_ERRORS.search(text) or not await self._post([control]):
             return Rejected(reason)
         return ConfigError(f"no point is accepted: {reason}", fix="check the server's log", item="url")
 

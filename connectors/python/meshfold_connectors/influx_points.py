@@ -12,7 +12,7 @@ from meshfold_core.errors import Rejected
 from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
-from meshfold_core.model.results import ResultKey, bounds_of, is_partial, result_key
+from meshfold_core.model.results import ResultKey, bounds_of, is_partial, marks_of, result_key
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_shape import Shape
 
@@ -118,6 +118,8 @@ class PointEncoder:
         # A later update or a rewind has to overwrite the field.
         if flags or is_partial(event) or Taint.STATE_RECOMPUTED in event.taints:
             flags["state_partial"] = is_partial(event)
+        if "state_early" in marks_of(event) or Taint.STATE_RECOMPUTED in event.taints:
+            flags["state_early"] = "state_early" in marks_of(event)
         added = {flag: "true" if is_set else "false" for flag, is_set in flags.items()}
         added |= {self._bound_fields[bound]: f"{time_ns}i" for bound, time_ns in bounds_of(event).items()}
         # As tags, they would give the final result, or each window, a series of its own.
@@ -171,18 +173,27 @@ class RecentPoints:
     def __init__(self) -> None:
         self._newer: dict[int, int] = {}
         self._older: dict[int, int] = {}
+        #: those of the running write
+        self._added: dict[int, int] = {}
 
-    def add(self, point: Point) -> bool:
-        """Record a point. Return whether it replaces a different value."""
+    def begin(self) -> None:
+        """Begin a write."""
+        self._added = {}
+
+    def add(self, point: Point, *, replaces: bool) -> bool:
+        """Add a point to the write, unless it would overwrite a different value. Return whether it did."""
+        cells = {hash((point.series, point.time_ns, name)): hash(text) for name, text in point.fields.items()}
+        for cell, value in () if replaces else cells.items():
+            if self._added.get(cell, self._newer.get(cell, self._older.get(cell, value))) != value:
+                return False
+        self._added |= cells
+        return True
+
+    def commit(self) -> None:
+        """Record that the server has the points of the write."""
         if len(self._newer) >= RECENT_FIELDS:
             self._older, self._newer = self._newer, {}
-        overwrites = False
-        for name, text in point.fields.items():
-            cell = hash((point.series, point.time_ns, name))
-            value = hash(text)
-            overwrites |= self._newer.get(cell, self._older.get(cell, value)) != value
-            self._newer[cell] = value
-        return overwrites
+        self._newer |= self._added
 
 
 class RecentResults:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
@@ -25,7 +26,7 @@ from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.extras import require_extra
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import key_path
-from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
+from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup, WriteOutcomes
 from meshfold_core.ports.message_budget import MESSAGE_BYTES_MAX
 from meshfold_core.record_codec import Codec
 
@@ -41,7 +42,12 @@ TIMEOUT_S: Final = 5.0
 METADATA_REFRESH_S: Final = 10.0
 DELIVERY_S: Final = 20.0
 POLL_S: Final = 0.2
-_PERMANENT_ERRORS: Final = ("MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "INVALID_TIMESTAMP")
+_PERMANENT_ERRORS: Final = (
+    "MSG_SIZE_TOO_LARGE",
+    "INVALID_RECORD",
+    "_INVALID_DIFFERENT_RECORD",
+    "INVALID_TIMESTAMP",
+)
 _COORDINATOR_ERRORS: Final = ("COORDINATOR_LOAD_IN_PROGRESS", "COORDINATOR_NOT_AVAILABLE", "NOT_COORDINATOR")
 _OFFSETS: Final = Codec("kafka.offsets", dict[str, dict[int, int]], "json")
 #: A message for a schema registry begins with a zero, and the id of its schema in four bytes.
@@ -469,55 +475,63 @@ class KafkaSink:
             "partitioner": "murmur2_random",
             "message.timeout.ms": int(DELIVERY_S * 1000),
         }
+        self._outcomes = setup.outcomes
         self._producer = Producer(settings)
         await self._cluster.call(self._cluster.partitions, self._producer, self._topic)
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         producer = self._producer
-        errors: list[KafkaError | None] = []
-        payloads = [payload_of(event, envelope=self._envelope) for event in events]
-        headers = [
-            {
-                "meshfold-id": event.id,
-                **trace_headers(event),
-                **partial_headers(event),
-                **window_headers(event),
-            }
-            for event in events
-        ]
-        await self._cluster.call(self._produce, producer, events, payloads, headers, errors)
+        errors: list[KafkaError] = []
+        messages = self._outcomes.encode(events, self._message_of)
+        await self._cluster.call(self._produce, producer, messages, self._outcomes, errors)
         while await self._cluster.call(producer.flush, POLL_S):
             pass
-        failed = [error for error in errors if error is not None]
-        for error in failed:
+        for error in errors:
             if error.name().endswith("AUTHORIZATION_FAILED"):
                 raise ConfigError(error.str(), fix=f"allow this user to write {self._topic}", item="topic")
             if error.name() not in _PERMANENT_ERRORS:
                 raise ConnectionError(self._cluster.last_error or error.str())
-        if failed:
-            raise Rejected(f"the broker rejected a message: {failed[0].str()}")
+        if errors:
+            # The broker rejects a whole batch of records, and does not say for which of them.
+            raise Rejected(f"the broker rejected a message: {errors[0].str()}")
+        self._outcomes.raise_if_rejected(events)
+
+    def _message_of(self, event: Event[Any]) -> dict[str, Any]:
+        payload = payload_of(event, envelope=self._envelope)
+        return {
+            "value": None if payload == b"null" and event.route.schema.kind == "json" else payload,
+            "key": key_path(event),
+            "timestamp": event.time // 1_000_000,
+            "headers": {
+                "meshfold-id": event.id,
+                **trace_headers(event),
+                **partial_headers(event),
+                **window_headers(event),
+            },
+        }
 
     def _produce(
         self,
         producer: Any,
-        events: Sequence[Event[Any]],
-        payloads: list[bytes],
-        headers: list[dict[str, str]],
-        errors: list[KafkaError | None],
+        messages: list[tuple[Event[Any], dict[str, Any]]],
+        outcomes: WriteOutcomes,
+        errors: list[KafkaError],
     ) -> None:
-        try:
-            for event, payload, own_headers in zip(events, payloads, headers, strict=True):
-                producer.produce(
-                    self._topic,
-                    None if payload == b"null" and event.route.schema.kind == "json" else payload,
-                    key_path(event),
-                    timestamp=event.time // 1_000_000,
-                    headers=own_headers,
-                    on_delivery=lambda error, _: errors.append(error),
-                )
-        except KafkaException as error:
-            errors.append(error.args[0])
+        def record(event: Event[Any], error: KafkaError | None, _: object) -> None:
+            if error is None:
+                outcomes.written(event)
+            else:
+                errors.append(error)
+
+        for event, message in messages:
+            try:
+                producer.produce(self._topic, on_delivery=partial(record, event), **message)
+            except KafkaException as error:
+                if error.args[0].name() not in _PERMANENT_ERRORS:
+                    errors.append(error.args[0])
+                    return
+                outcomes.rejected(event, f"the client rejected a message: {error.args[0].str()}")
 
     async def close(self) -> None:
         """See `Sink.close`."""

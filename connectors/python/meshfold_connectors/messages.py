@@ -8,7 +8,7 @@ import msgspec
 
 from meshfold_core.errors import Rejected
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import bounds_of, is_partial
+from meshfold_core.model.results import bounds_of, marks_of
 
 __all__ = (
     "envelope_of",
@@ -50,8 +50,8 @@ def json_of(event: Event[Any], *, envelope: bool) -> bytes:
 def envelope_of(event: Event[Any]) -> bytes:
     """Return a JSON object with the `id`, `device`, `key`, `time` in ns and `value` of an event.
 
-    That of a window's result also has `window_start` and `window_end` in ns, and that of an incomplete event
-    has `state_partial`.
+    That of a window's result also has `window_start` and `window_end` in ns, and that of an incomplete or
+    early one has `state_partial` or `state_early`.
     """
     schema = event.route.schema
     value: object = None
@@ -59,12 +59,12 @@ def envelope_of(event: Event[Any]) -> bytes:
         value = msgspec.json.decode(event.payload) if schema.kind == "json" else schema.plain(event.value)
     envelope = {"id": event.id, "device": event.device, "key": event.key, "time": event.time, "value": value}
     envelope |= bounds_of(event)
-    return msgspec.json.encode({**envelope, "state_partial": True} if is_partial(event) else envelope)
+    return msgspec.json.encode(envelope | dict.fromkeys(marks_of(event), True))
 
 
 def partial_headers(*events: Event[Any]) -> dict[str, str]:
-    """Return the header of a message in which any event is incomplete."""
-    return {"meshfold-state-partial": "true"} if any(map(is_partial, events)) else {}
+    """Return the headers of a message in which any event is incomplete or early."""
+    return {f"meshfold-{name.replace('_', '-')}": "true" for event in events for name in marks_of(event)}
 
 
 def window_headers(event: Event[Any]) -> dict[str, str]:

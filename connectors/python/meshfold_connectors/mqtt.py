@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 import msgspec
 from paho.mqtt import client as paho
+from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from meshfold_connectors.decoder import MessageDecoder, mark_snapshots
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import has_placeholder, name_for, payload_of
+from meshfold_connectors.messages import has_placeholder, name_for, partial_headers, payload_of
 from meshfold_connectors.mqtt_connection import IN_FLIGHT_MAX, PORTS, Broker, Message, MqttConnection
 from meshfold_connectors.mqtt_retained import RetainedBarrier
 from meshfold_connectors.mqtt_status import StatusTopic
@@ -46,6 +47,8 @@ HEADER_BYTES: Final = 16
 _PERMANENT_ERRORS: Final = (0x90, 0x95, 0x99)
 #: Reason codes that apply to every message of a topic: not authorized, and invalid topic name.
 _TOPIC_ERRORS: Final = (0x87, 0x90)
+#: The topic, the payload and the user properties of a message.
+_Outgoing = tuple[str, bytes, dict[str, str]]
 
 
 class _Session(msgspec.Struct):
@@ -394,6 +397,10 @@ def _overlap(first: list[str], second: list[str]) -> bool:
 class MqttSink:
     """A sink that publishes each event to an MQTT broker with QoS 1. Delivery is at least once.
 
+    If the topic depends on the event and the broker denies it, the event becomes a dead letter. MQTT 3.1.1
+    cannot report that, so such a message is lost. With MQTT 5, an incomplete or early result has the user
+    property `meshfold-state-partial` or `meshfold-state-early`.
+
     Requires the `mqtt` extra.
 
     >>> from meshfold.connectors import MqttSink
@@ -501,29 +508,58 @@ class MqttSink:
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
-        limits = self._connection.limits
-        messages = [
-            (name_for(self._topic, event, "+#"), payload_of(event, envelope=self._envelope))
-            for event in events
-        ]
-        size_max = getattr(limits, "MaximumPacketSize", None)
-        if size_max and any(
-            len(topic.encode()) + len(data) + HEADER_BYTES > size_max for topic, data in messages
-        ):
-            raise Rejected(f"the broker accepts messages of at most {size_max} bytes")
-        most = min(UNANSWERED_MAX, getattr(limits, "ReceiveMaximum", UNANSWERED_MAX))
+        outcomes = self._setup.outcomes
+        messages = outcomes.encode(events, self._message_of)
+        most = min(UNANSWERED_MAX, getattr(self._connection.limits, "ReceiveMaximum", UNANSWERED_MAX))
         async with self._using:
             for first in range(0, len(messages), most):
                 await self._publish(messages[first : first + most])
+        outcomes.raise_if_rejected(events)
 
-    async def _publish(self, messages: list[tuple[str, bytes]]) -> None:
-        for code in await self._connection.publish(messages, retain=self._retain):
-            if code.value in _TOPIC_ERRORS and not has_placeholder(self._topic):
-                fix = "check the topic and the broker's access rules"
-                raise ConfigError(f"the broker rejects {self._topic}: {code}", fix=fix, item="topic")
-            if code.is_failure:
-                kind = Rejected if code.value in _PERMANENT_ERRORS else ConnectionError
-                raise kind(f"the broker rejected a message: {code}")
+    def _message_of(self, event: Event[Any]) -> _Outgoing:
+        topic = name_for(self._topic, event, "+#")
+        data = payload_of(event, envelope=self._envelope)
+        headers = partial_headers(event)
+        size_max = getattr(self._connection.limits, "MaximumPacketSize", None)
+        if size_max and len(topic.encode()) + len(data) + HEADER_BYTES * (1 + 2 * len(headers)) > size_max:
+            raise Rejected(f"the broker accepts messages of at most {size_max} bytes")
+        return topic, data, headers
+
+    async def _publish(self, messages: list[tuple[Event[Any], _Outgoing]]) -> None:
+        connection = self._connection
+        answers = connection.answers
+        answers.clear()
+        sent: dict[int, Event[Any]] = {}
+        try:
+            for event, message in messages:
+                sent[connection.send(*message, retain=self._retain)] = event
+            await connection.until(lambda: sent.keys() <= answers.keys())
+        finally:
+            errors = [self._record(sent[number], answers[number][0]) for number in sent if number in answers]
+        for error in filter(None, errors):
+            raise error
+
+    def _record(self, event: Event[Any], code: ReasonCode) -> Exception | None:
+        """Record the outcome of an event, or return the error after which it is retried."""
+        if not code.is_failure:
+            self._setup.outcomes.written(event)
+        elif code.value in _TOPIC_ERRORS and not has_placeholder(self._topic):
+            fix = "check the topic and the broker's access rules"
+            return ConfigError(f"the broker rejects {self._topic}: {code}", fix=fix, item="topic")
+        elif code.value in _TOPIC_ERRORS + _PERMANENT_ERRORS:
+            topic = name_for(self._topic, event, "")
+            self._setup.outcomes.rejected(event, f"the broker rejected a message on {topic:.200}: {code}")
+        else:
+            return ConnectionError(f"the broker rejected a message: {code}")
+        return None
+
+    @property
+    def is_disconnected(self) -> bool:
+        """See `Sink`."""
+        if not self._using.locked():
+            with contextlib.suppress(OSError):
+                self._connection.exchange()
+        return self._connection.has_ended
 
     async def close(self) -> None:
         """See `Sink.close`."""

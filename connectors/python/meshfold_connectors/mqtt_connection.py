@@ -8,7 +8,7 @@ import contextlib
 import socket
 import ssl
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
@@ -233,11 +233,19 @@ class MqttConnection:
         self.client.on_socket_register_write = None
         await self.until(lambda: self.had_session is not None)
 
+    def send(self, topic: str, data: bytes, headers: Mapping[str, str], *, retain: bool) -> int:
+        """Publish a message with QoS 1, and return the key of its response in `answers`."""
+        self._check(0)
+        properties = None
+        if headers and self.is_v5:
+            properties = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call] # paho does not type it
+            properties.UserProperty = list(headers.items())
+        return self.client.publish(topic, data, qos=1, retain=retain, properties=properties).mid
+
     async def publish(self, messages: list[tuple[str, bytes]], *, retain: bool) -> list[ReasonCode]:
         """Publish payloads on their topics with QoS 1, and return the broker's response to each."""
-        self._check(0)
         self.answers.clear()
-        numbers = [self.client.publish(topic, data, qos=1, retain=retain).mid for topic, data in messages]
+        numbers = [self.send(topic, data, {}, retain=retain) for topic, data in messages]
         await self.until(lambda: all(number in self.answers for number in numbers))
         return [self.answers[number][0] for number in numbers]
 

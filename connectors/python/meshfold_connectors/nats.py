@@ -7,8 +7,9 @@ import asyncio
 import contextlib
 import functools
 import hashlib
+import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final
 
@@ -16,11 +17,17 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.errors import SlowConsumerError
 from nats.js import api
-from nats.js.errors import APIError, NoStreamResponseError
+from nats.js.errors import APIError, NoStreamResponseError, NotFoundError
 
 from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import name_for, partial_headers, payload_of, window_headers
+from meshfold_connectors.messages import (
+    has_placeholder,
+    name_for,
+    partial_headers,
+    payload_of,
+    window_headers,
+)
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Publication, Server, TopicFilter
@@ -44,6 +51,11 @@ IDLE_SAVE_S: Final = 10.0
 #: The size of the headers that a sink adds, at most.
 HEADER_BYTES: Final = 1024
 _TOO_LARGE_FOR_STREAM: Final = 10_054
+_IN_OTHER_STREAM: Final = 10_060
+#: The library has changed the server's text to lower case.
+_DENIAL: Final = re.compile(r'permissions violation for publish to "((?:[^"\\]|\\.)*+)"')
+#: An event with the subject, the payload and the headers of its message.
+_Outgoing = tuple[Event[Any], tuple[str, bytes, dict[str, str]]]
 _REMOVED: Final = "the stream has removed messages that were not read"
 
 
@@ -55,7 +67,7 @@ class _Server:
     password: Secret | None = field(repr=False)
     token: Secret | None = field(repr=False)
     client: Client = field(default_factory=Client)
-    #: the last error that the library has reported by itself, such as a missing permission
+    #: the last error that the library has reported by itself, such as a denied subscription
     error: Exception | None = None
 
     @classmethod
@@ -71,7 +83,7 @@ class _Server:
         """Connect once. `on_error` gets what goes wrong afterwards."""
 
         async def note(error: Exception) -> None:
-            if not isinstance(error, SlowConsumerError):
+            if not isinstance(error, SlowConsumerError) and not _DENIAL.search(str(error)):
                 self.error = error
             on_error(error)
 
@@ -317,6 +329,9 @@ class NatsSink:
     Without `stream`, the server receives each event at least once and delivers it only to its current
     subscribers.
 
+    If the subject depends on the event, and the server denies it or the stream does not store it, the event
+    becomes a dead letter.
+
     >>> from meshfold.connectors import NatsSink
     >>> NatsSink("nats://events.local", subject="means.{key}").reaches
     [Reach(effect='connect', target='events.local:4222')]
@@ -351,33 +366,106 @@ class NatsSink:
 
     async def open(self, setup: Setup) -> None:
         """See `Sink.open`."""
-        await self._server.connect(setup)
+        self._outcomes = setup.outcomes
+        #: the subjects that the server has denied in this write, in lower case
+        self._denied: set[str] = set()
+        #: the requests to JetStream that have no response yet, with their subjects in lower case
+        self._requests: dict[asyncio.Timeout, str] = {}
+        await self._server.connect(setup, self._on_error)
+
+    def _on_error(self, error: Exception) -> None:
+        if denial := _DENIAL.search(str(error)):
+            self._denied.add(re.sub(r"\\(.)", r"\1", denial[1]))
+            for request, subject in self._requests.items():
+                if subject in self._denied and not request.expired():
+                    request.reschedule(0)
+
+    @property
+    def is_disconnected(self) -> bool:
+        """See `Sink`."""
+        return not self._server.client.is_connected
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
-        client = self._server.client
-        messages = [self._message_of(event) for event in events]
-        if any(len(payload) + HEADER_BYTES > client.max_payload for _, payload, _ in messages):
-            raise Rejected(f"the server accepts messages of at most {client.max_payload} bytes")
-        if not all(all(subject.split(".")) for subject, _, _ in messages):
-            raise Rejected("the key results in a subject with an empty token")
-        if self._stream is None:
-            for subject, payload, headers in messages:
-                await client.publish(subject, payload, headers=headers)
-            return await self._server.confirm()
-        streams = client.jetstream(timeout=TIMEOUT_S)
+        for messages in _distinguishable(self._outcomes.encode(events, self._message_of)):
+            self._denied.clear()
+            await (self._publish(messages) if self._stream is None else self._store(messages))
+        self._outcomes.raise_if_rejected(events)
+
+    async def _publish(self, messages: list[_Outgoing]) -> None:
+        for _, (subject, payload, headers) in messages:
+            await self._server.client.publish(subject, payload, headers=headers)
+        await self._server.confirm()
+        for event, (subject, _, _) in messages:
+            if subject.lower() in self._denied:
+                self._deny(event, f"the server denies {subject}", "allow this user to publish on it")
+            else:
+                self._outcomes.written(event)
+
+    def _deny(self, event: Event[Any], reason: str, fix: str) -> None:
+        if not has_placeholder(self._subject):
+            raise ConfigError(reason, fix=fix, item="subject")
+        self._outcomes.rejected(event, reason)
+
+    async def _store(self, messages: list[_Outgoing]) -> None:
+        streams = self._server.client.jetstream(timeout=TIMEOUT_S)
+
+        async def store(
+            event: Event[Any], subject: str, payload: bytes, headers: dict[str, str]
+        ) -> Exception | None:
+            try:
+                async with asyncio.timeout(None) as request:
+                    self._requests[request] = subject.lower()
+                    try:
+                        await streams.publish(subject, payload, stream=self._stream, headers=headers)
+                    finally:
+                        del self._requests[request]
+            except Exception as error:  # noqa: BLE001 - it is classified when all have their outcomes
+                return error
+            self._outcomes.written(event)
+            return None
+
+        results = await all_of(store(event, *message) for event, message in messages)
+        stored: list[str] | None = None
+        if any(isinstance(result, NoStreamResponseError) for result in results):
+            stored = await self._stream_subjects(has_stored=None in results)
+        errors = [
+            self._record(event, subject, result, stored)
+            for (event, (subject, _, _)), result in zip(messages, results, strict=True)
+            if result is not None
+        ]
+        for error in filter(None, errors):
+            raise error
+
+    async def _stream_subjects(self, *, has_stored: bool) -> list[str]:
+        """Return what the stream stores. No stream responds while it has no leader, either."""
         try:
-            await all_of(
-                streams.publish(subject, payload, stream=self._stream, headers=headers)
-                for subject, payload, headers in messages
-            )
-        except NoStreamResponseError:
+            stream = await self._server.client.jetstream(timeout=TIMEOUT_S).stream_info(str(self._stream))
+        except NotFoundError, NoStreamResponseError, TimeoutError:
+            # A user that may only publish has no other evidence than the responses for other subjects.
+            if has_stored:
+                return []
             fix = f"create the stream {self._stream} with this subject"
             raise ConfigError(f"no stream stores {self._subject}", fix=fix, item="stream") from None
-        except APIError as error:
-            if error.err_code == _TOO_LARGE_FOR_STREAM:
-                raise Rejected(f"the stream rejected a message: {error.description}") from None
-            raise
+        return stream.config.subjects or []
+
+    def _record(
+        self, event: Event[Any], subject: str, error: Exception, stored: list[str] | None
+    ) -> Exception | None:
+        """Record the rejection of an event, or return the error after which it is retried."""
+        code = error.err_code if isinstance(error, APIError) else None
+        is_unstored = isinstance(error, NoStreamResponseError) and not any(
+            pattern_covers(pattern, subject) for pattern in stored or ()
+        )
+        if subject.lower() in self._denied:
+            self._deny(event, f"the server denies {subject}", "allow this user to publish on it")
+        elif is_unstored or code == _IN_OTHER_STREAM:
+            self._deny(event, f"the stream {self._stream} does not store {subject}", "add it to its subjects")
+        elif code == _TOO_LARGE_FOR_STREAM:
+            self._outcomes.rejected(event, f"the stream rejected a message: {error}")
+        else:
+            return error
+        return None
 
     def _message_of(self, event: Event[Any]) -> tuple[str, bytes, dict[str, str]]:
         """Return the subject, payload and headers for an event.
@@ -392,11 +480,28 @@ class NatsSink:
             **partial_headers(event),
             **window_headers(event),
         }
-        return subject, payload_of(event, envelope=self._envelope), headers
+        payload = payload_of(event, envelope=self._envelope)
+        if len(payload) + HEADER_BYTES > (size_max := self._server.client.max_payload):
+            raise Rejected(f"the server accepts messages of at most {size_max} bytes")
+        if not all(subject.split(".")):
+            raise Rejected("the key results in a subject with an empty token")
+        return subject, payload, headers
 
     async def close(self) -> None:
         """See `Sink.close`."""
         await self._server.close()
+
+
+def _distinguishable(messages: list[_Outgoing]) -> Iterator[list[_Outgoing]]:
+    """Split messages so that no subjects of one part differ only in case, as a denial does not show that."""
+    spellings: dict[str, str] = {}
+    start = 0
+    for index, (_, (subject, _, _)) in enumerate(messages):
+        if spellings.setdefault(subject.lower(), subject) != subject:
+            yield messages[start:index]
+            spellings = {subject.lower(): subject}
+            start = index
+    yield messages[start:]
 
 
 def _checked(subject: str) -> str:

@@ -50,9 +50,10 @@ _COMMIT: Final = Codec("parquet.commit", _Commit, "json")
 class Parquet:
     """A sink that writes one Parquet file for each batch, exactly once.
 
-    A file appears under its final name, `NAME-TIME-RANDOM.parquet`, only when it is complete. It has the same
-    columns as the output of `meshfold route export`, and only the node's user and group can read it. By
-    default, a batch ends after 65,536 events or five minutes.
+    A file appears under its final name, `NAME-TIME-RANDOM.parquet`, only when it is complete. It has the
+    columns of `meshfold route export`, and for results also `state_early`. Times are in microseconds, because
+    Spark rejects nanoseconds. Only the node's user and group can read it. By default, a batch ends after
+    65,536 events or five minutes.
 
     You can move or delete finished files. Leave the hidden files in place, because they store the sink's
     offset.
@@ -137,10 +138,11 @@ class Parquet:
         layout = Layout(self._schema, sample_of(events))
         # This sink gets only final results.
         layout.provisional = None
+        layout.state_early = layout.state_partial and layout.free_name("state_early")
         with self._lock, Folder(self._folder.folder()) as folder:
             try:
                 with folder.open(part, "xb", access=_FILE_ACCESS) as file:
-                    rows = ParquetFile(file, layout)
+                    rows = ParquetFile(file, layout, "us")
                     try:
                         rows.write(events)
                     finally:

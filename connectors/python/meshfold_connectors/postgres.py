@@ -30,7 +30,7 @@ from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import bounds_of, is_partial, last_updates
+from meshfold_core.model.results import MARKS, bounds_of, last_updates, marks_of
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.schema.codec import finite
 
@@ -70,8 +70,8 @@ class Postgres:
     With the first result of a window, the sink adds the columns `result_id` and `provisional`. Each result
     has one row: an update replaces the provisional row atomically, and only a rewind replaces a final row.
     When a rewind has ended, the sink deletes the superseded rows and inserts the recomputed ones in one
-    transaction. With the first event that is tainted `STATE_PARTIAL`, it adds the boolean column
-    `state_partial`.
+    transaction. With the first event that is tainted `STATE_PARTIAL` or `STATE_EARLY`, it adds the boolean
+    column `state_partial` or `state_early`.
 
     The first result of a window also adds the columns `window_start` and `window_end`. If the sink cannot add
     them, it writes the rows without them, and `meshfold status` shows a warning with the statement to run. It
@@ -145,7 +145,7 @@ class Postgres:
         columns |= {name: column_type(shape, layout.root) for name, shape in layout.fields.items()}
         self._row_key = f"{quoted(layout.time)}, {quoted(self._id)}"
         self._result_columns = layout.free_name("result_id"), layout.free_name("provisional")
-        self._partial_column = layout.free_name("state_partial")
+        self._mark_columns = {mark: layout.free_name(mark) for mark in MARKS}
         self._connection = await self._connect(setup)
         await Table(self._offsets).migrate(self._connection, OFFSET_COLUMNS, "into_table, sink, route")
         existing = await self._definition.column_names(self._connection)
@@ -347,10 +347,9 @@ class Postgres:
         has_results = (self.provisional or self._has_results) and _has_any(events, "result_id")
         if has_results and not self._has_results:
             await self._use_columns(self._columns, with_results=True)
-        if self._partial_column not in self._columns and any(
-            map(is_partial, filter(attrgetter("taints"), events))
-        ):
-            columns = self._columns | {self._partial_column: FLAG_COLUMN}
+        marks = {mark for event in filter(attrgetter("taints"), events) for mark in marks_of(event)}
+        if added := sorted({self._mark_columns[mark] for mark in marks} - self._columns.keys()):
+            columns = self._columns | dict.fromkeys(added, FLAG_COLUMN)
             await self._use_columns(columns, with_results=self._has_results)
         if self._bound_columns.values() - self._columns.keys() and _has_any(events, "window_end"):
             await self._use_bound_columns()
@@ -527,13 +526,19 @@ class Postgres:
             result_id, provisional = self._result_columns
             columns[result_id] = [signed(event.result_id) for event in events]
             columns[provisional] = [event.provisional for event in events]
-        if self._partial_column in self._columns:
-            columns[self._partial_column] = [is_partial(event) for event in events]
+        for mark, name in self._mark_columns.items():
+            if name in self._columns:
+                columns[name] = [mark in marks_of(event) for event in events]
         bound_columns = {bound: name for bound, name in self._bound_columns.items() if name in self._columns}
         bounds = [bounds_of(event) for event in events] if bound_columns else []
         for bound, name in bound_columns.items():
             columns[name] = [_time_of(own[bound]) if bound in own else None for own in bounds]
         return columns
+
+    @property
+    def is_disconnected(self) -> bool:
+        """See `Sink`."""
+        return self._connection is not None and self._connection.is_closed()
 
     async def close(self) -> None:
         """See `Sink.close`."""

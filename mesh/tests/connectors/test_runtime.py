@@ -720,3 +720,42 @@ async def test_an_offset_that_open_saves_survives_a_kill(simulated_mesh: Simulat
         is_saved.clear()
         simulated_mesh.kill("gateway")
     assert log.opened_at == [0, 7]
+
+
+class Valves:
+    """A peer that responds for each event. It denies negative values, and fails once after the value 3."""
+
+    def __init__(self) -> None:
+        self.commands: list[float] = []
+        self.is_disconnected = False
+
+    async def open(self, setup: Setup) -> None:
+        self._outcomes = setup.outcomes
+        self.is_disconnected = False
+
+    async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
+        assert not self.is_disconnected
+        for event in events:
+            self.commands.append(event.value)
+            if event.value < 0:
+                self._outcomes.rejected(event, "denied")
+            else:
+                self._outcomes.written(event)
+            if event.value == 3:
+                raise ConnectionResetError
+        self._outcomes.raise_if_rejected(events)
+
+    async def close(self) -> None:
+        pass
+
+
+async def test_a_sink_gets_no_event_again_whose_outcome_it_knows(mesh: LocalMesh) -> None:
+    values = [1.0, -1.0, 2.0, 3.0, -2.0, 4.0]
+    async with mesh.node("hub"), mesh.node("gateway") as node:
+        await node.publish_many(NUMBERS, values)
+        sink = node.sink("valves", valves := Valves(), of=NUMBERS, retry=Retry(0))
+        await until(lambda: sink.counters.get("written") == 4)
+        valves.is_disconnected = True
+        await node.publish(NUMBERS, 5.0)
+        await until(lambda: sink.counters.get("written") == 5)
+        assert (valves.commands, sink.counters["rejected"], sink.counters["failures"]) == ([*values, 5], 2, 1)

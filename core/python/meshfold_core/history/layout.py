@@ -14,7 +14,7 @@ import msgspec
 
 from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import BOUNDS, has_window, is_partial
+from meshfold_core.model.results import BOUNDS, has_window, is_partial, marks_of
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_core.schema.json_shape import Shape, alternatives
@@ -64,7 +64,7 @@ def record_fields(members: Sequence[Shape], root: Shape) -> dict[str, Shape]:
 
 
 def _is_derived(event: Event[Any]) -> bool:
-    return event.operator is not None or bool(event.parents) or is_partial(event) or has_window(event)
+    return event.operator is not None or bool(event.parents) or bool(marks_of(event)) or has_window(event)
 
 
 def sample_of(events: Sequence[Event[Any]]) -> Event[Any] | None:
@@ -103,6 +103,8 @@ class Layout:
         is_result = sample is not None and _is_derived(sample)
         #: the next one, or None if the events are not derived from others
         self.state_partial = self.free_name("state_partial") if is_result else None
+        #: the next one, which only sinks have
+        self.state_early: str | None = None
         #: the next ones, by their names in `BOUNDS`. Empty if the events are not the results of windows
         self.bounds = self.bound_names() if sample is not None and has_window(sample) else {}
         #: the last column

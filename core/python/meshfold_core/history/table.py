@@ -16,7 +16,7 @@ import msgspec
 from meshfold_core.errors import DecodeError
 from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import bounds_of, is_partial
+from meshfold_core.model.results import bounds_of, is_partial, marks_of
 from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_core.schema.json_shape import Shape
 
@@ -151,6 +151,9 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
         columns[layout.provisional] = pa.array([event.provisional for event in of_rows], pa.bool_())
     if layout.state_partial is not None:
         columns[layout.state_partial] = pa.array(list(map(is_partial, of_rows)), pa.bool_())
+    if layout.state_early is not None:
+        early = ["state_early" in marks_of(event) for event in of_rows]
+        columns[layout.state_early] = pa.array(early, pa.bool_())
     for bound, name in layout.bounds.items():
         columns[name] = pa.array([bounds_of(event).get(bound) for event in of_rows], _TIME)
     columns[layout.id] = pa.array([event.id for event in of_rows], pa.string())

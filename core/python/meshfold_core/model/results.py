@@ -12,12 +12,14 @@ from meshfold_core.model.registry import Taint
 
 __all__ = (
     "BOUNDS",
+    "MARKS",
     "ResultKey",
     "bounds_of",
     "has_window",
     "is_earlier_window",
     "is_partial",
     "last_updates",
+    "marks_of",
     "result_key",
 )
 
@@ -26,6 +28,8 @@ __all__ = (
 ResultKey: TypeAlias = tuple[bytes, str | None, int | None]
 #: The names under which sinks and exports show the start and the exclusive end of a result's window.
 BOUNDS: Final = ("window_start", "window_end")
+#: The names under which sinks show that a result is incomplete, or was fired by a clock.
+MARKS: Final = {"state_partial": Taint.STATE_PARTIAL, "state_early": Taint.STATE_EARLY}
 
 
 def has_window(event: Event[Any]) -> bool:
@@ -42,6 +46,12 @@ def bounds_of(event: Event[Any]) -> dict[str, int]:
 def is_partial(event: Event[Any]) -> bool:
     """Return whether an event is incomplete, which sinks and exports show as `state_partial`."""
     return Taint.STATE_PARTIAL in event.taints
+
+
+def marks_of(event: Event[Any]) -> list[str]:
+    """Return those of the `MARKS` that an event has."""
+    taints = event.taints
+    return [name for name, taint in MARKS.items() if taint in taints] if taints else []
 
 
 def result_key(event: Event[Any]) -> ResultKey:

@@ -7,6 +7,7 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 from meshfold_core.concurrency.scope import error_text
 from meshfold_core.durations import Instant
+from meshfold_core.errors import Rejected
 from meshfold_core.model.event import Event
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
@@ -25,6 +26,7 @@ __all__ = (
     "Source",
     "StampsReadings",
     "TakesSetpoints",
+    "WriteOutcomes",
 )
 
 #: A password or a token. A function is called for each connection, so it may return a newer one.
@@ -97,6 +99,50 @@ class Readings:
     missing: str = ""
 
 
+class WriteOutcomes:
+    """What a sink knows about the single events of its running `write`. It is `Setup.outcomes`.
+
+    However the write ends, the node passes none of these events again. The others are written if `write`
+    returns, and are retried if it fails. A sink whose peer stores the offset writes all events or none, and
+    records nothing here.
+    """
+
+    def __init__(self) -> None:
+        #: by the identity of an event: the event, and why it was rejected
+        self._known: dict[int, tuple[Event[Any], str | None]] = {}
+
+    def written(self, event: Event[Any]) -> None:
+        """Record that the peer has acknowledged an event."""
+        self._known[id(event)] = event, None
+
+    def rejected(self, event: Event[Any], reason: str) -> None:
+        """Record that an event can never be written. It becomes a dead letter."""
+        self._known[id(event)] = event, reason
+
+    def encode[T](
+        self, events: Sequence[Event[Any]], encode: Callable[[Event[Any]], T]
+    ) -> list[tuple[Event[Any], T]]:
+        """Return each event with its message, and record those for which `encode` raises `Rejected`."""
+        encoded: list[tuple[Event[Any], T]] = []
+        for event in events:
+            try:
+                encoded.append((event, encode(event)))
+            except Rejected as error:
+                self.rejected(event, error.what)
+        return encoded
+
+    def raise_if_rejected(self, events: Sequence[Event[Any]]) -> None:
+        """Raise `Rejected` if one of the events was rejected. Call it at the end of `write`."""
+        for event in events:
+            if (known := self._known.get(id(event))) is not None and known[1] is not None:
+                raise Rejected(known[1])
+
+    def take(self) -> dict[int, str | None]:
+        """Return the reason for each rejection, or None for a written event, by `id(event)`. Forget all."""
+        known, self._known = self._known, {}
+        return {identity: reason for identity, (_, reason) in known.copy().items()}
+
+
 async def _discard(offset: bytes) -> None:
     pass
 
@@ -135,6 +181,8 @@ class Setup:
     #: see `is_replaced`: the identities by name, and the names for which it has returned True
     identities: dict[str, str] = field(default_factory=dict[str, str])
     replaced: list[str] = field(default_factory=list[str])
+    #: for a sink: where `write` records the outcomes of single events
+    outcomes: WriteOutcomes = field(default_factory=WriteOutcomes, repr=False, compare=False)
     _secrets: set[str] = field(default_factory=set[str], repr=False)
 
     def is_replaced(self, name: str, identity: str) -> bool:
@@ -290,6 +338,9 @@ class Sink(Protocol):
 
     A sink gets only final results, unless it has an attribute `provisional` that is true. It must then
     replace each provisional event with the next event that has the same route, device and `result_id`.
+
+    A sink can have an attribute `is_disconnected`, which is true if its peer has closed the idle connection.
+    The node then reopens it before the next write, which is no failure.
     """
 
     async def open(self, setup: Setup) -> bytes | None:
@@ -308,8 +359,10 @@ class Sink(Protocol):
         has lost its lease may still make a call, so fail if the stored offset differs from the last one that
         you saw. A large offset usually begins with the one before it, so it is enough to append the rest.
 
-        :raises Rejected: if an event can never be written. The node bisects the batch and retries, and
-            dead-letters each event that is rejected on its own
+        If the peer responds for each event, record that in `Setup.outcomes`.
+
+        :raises Rejected: if an event can never be written. Unless the outcomes name it, the node bisects the
+            other events and retries, and dead-letters each event that is rejected on its own
         :raises ConfigError: if the external system would reject every event, for example because of the
             layout of a table. The sink waits, whatever its retry policy, and creates no dead letter
         """

@@ -3,7 +3,8 @@
 Invariants:
 - Each added event is finished exactly once: it is written, or given up. Only closing the scope leaves an
   event unfinished.
-- An event is given up only after a write of that event alone has failed.
+- An event is given up only if the sink has rejected it in particular, or a write of it alone has failed.
+- An event whose outcome the sink has recorded is in no further write.
 - Once the node's shutdown has begun, only `flush` starts a write.
 """
 
@@ -146,6 +147,23 @@ class SinkQueue:
         """Add the events that have arrived since the start of the running write, as far as they fit."""
         self._queue.extendleft(reversed(self.taken))
         self._take()
+
+    def settle(self, outcomes: Mapping[int, str | None]) -> None:
+        """Finish the events of the running write that have an outcome; see `WriteOutcomes.take`."""
+        written: list[EventRun] = []
+        rejected: list[tuple[EventRun, str]] = []
+        for run in self.taken:
+            known = [(event, outcomes[id(event)]) for event in run.events if id(event) in outcomes]
+            if events := [event for event, reason in known if reason is None]:
+                written.append(replace(run, events=events))
+            rejected += [(replace(run, events=[event]), why) for event, why in known if why is not None]
+            run.events = [event for event in run.events if id(event) not in outcomes]
+        self.taken = [run for run in self.taken if run.events]
+        self._counters["handled"] += self._end(written)
+        self._on_written(written)
+        for run, reason in rejected:
+            self._end([run])
+            self._on_given_up(run, reason)
 
     def _take(self) -> None:
         queue = self._queue

@@ -9,7 +9,7 @@ Invariants:
   a checkpoint.
 - The peer's offset takes precedence, unless the checkpoint has already recorded it and is newer. This also
   applies to an earlier offset, for example after a backup was restored.
-- A failed write counts as an attempt only if the peer is reachable immediately afterwards and does not have
+- A failed write counts as an attempt only if the peer is reachable immediately afterwards and has none of
   the events. A `ConfigError` never counts.
 - A sink that takes provisional results gets none that may be older than what it has already written.
 - A sink that can delete applies a finished rewind upstream at the start of a run; see `SinkRewinds`. It
@@ -228,11 +228,17 @@ class _SinkConnection:
             await self._attempt(task.sink.write(events, offset), task.timeout_s, may_reject=True, span=span)
         except Rejected as error:
             self._recover()
-            task.tally["rejected"] += len(events) == 1
             raise Rejected(self._setup.describe(error)) from None
         self._recover()
         task.worked_ms = SystemClock.wall_ns() // 1_000_000
         self._pauses = BACKOFF.delays()
+
+    def take_outcomes(self) -> dict[int, str | None]:
+        """Return what the sink has recorded in its last write; see `WriteOutcomes.take`."""
+        return {
+            identity: None if reason is None else self._setup.describe(Rejected(reason))
+            for identity, reason in self._setup.outcomes.take().items()
+        }
 
     async def call[T](self, call: Awaitable[T]) -> T:
         """Await another method of the sink.
@@ -595,7 +601,7 @@ class SinkRunner(HandlerRunner):
         self._held.clear()
 
     async def _write(self) -> None:
-        while not await self._try_write():
+        while not await self._try_write() and self._queue.taken:
             # A later event can show the sink that the error does not apply to every event.
             self._queue.refill()
 
@@ -608,7 +614,9 @@ class SinkRunner(HandlerRunner):
         self._give_up(run.ticket, run.events[0].seq, reason, run.attempts, False)
 
     async def _try_write(self) -> bool:
-        """Write the events that the queue has taken. Return False after an error that applies to all."""
+        """Write the events that the queue has taken. Return False to repeat that, without an attempt."""
+        if self._replacement is None and getattr(self._task.sink, "is_disconnected", False):
+            await self._reopen()
         taken = self._queue.taken
         events = [event for run in taken for event in run.events]
         state = self._state
@@ -617,27 +625,60 @@ class SinkRunner(HandlerRunner):
         redriven = [run.ticket.id for run in taken if isinstance(run.ticket, DeadLetterRecord)]
         self._has_redriven = bool(redriven)
         offset = self._offset_after_call(redriven)
+        if not await self._deliver_to_peer(events, offset):
+            return False
+        (self._replacement or state.head).peer_digest = self._peer_offsets.written()
+        outcomes = self._connection.take_outcomes()
+        rejections = {identity: reason for identity, reason in outcomes.items() if reason is not None}
+        if rejections:
+            self._task.tally["rejected"] += len(rejections)
+            self._queue.settle(rejections)
+        self._task.tally["written"] += len(events) - len(rejections)
+        self._task.tally["batches"] += 1
+        return True
+
+    async def _deliver_to_peer(self, events: list[Event[Any]], offset: bytes) -> bool:
+        state = self._state
         while True:
             try:
                 await self._connection.write(events, offset, self._queue.span)
-                break
+                return True
+            except Rejected:
+                outcomes = self._settle()
+                if any(reason is not None for reason in outcomes.values()) or not self._queue.taken:
+                    return False
+                self._task.tally["rejected"] += len(events) - len(outcomes) == 1
+                raise
             except OSError:
                 if self._replacement is not None:
                     await self._roll_back()
+                has_progressed = bool(self._settle())
                 stored, was_up = await self._connection.connect()
                 if stored is not None and digest_of(stored) != state.head.peer_digest:
                     if stored == offset:
                         # The write succeeded, and only the response was lost.
-                        break
+                        return True
                     await self._continue_from_peer()
-                if self._connection.is_blocked:
+                if self._connection.is_blocked or has_progressed:
                     return False
                 if was_up:
                     raise
-        (self._replacement or state.head).peer_digest = self._peer_offsets.written()
-        self._task.tally["written"] += len(events)
-        self._task.tally["batches"] += 1
-        return True
+
+    def _settle(self) -> dict[int, str | None]:
+        """Finish the events of a failed write whose outcomes the sink has recorded, and return those."""
+        if outcomes := self._connection.take_outcomes():
+            written = list(outcomes.values()).count(None)
+            self._task.tally["written"] += written
+            self._task.tally["rejected"] += len(outcomes) - written
+            self._queue.settle(outcomes)
+        return outcomes
+
+    async def _reopen(self) -> None:
+        """Replace a connection that has ended while no write was running."""
+        await self._connection.close()
+        stored, _ = await self._connection.connect()
+        if stored is not None and digest_of(stored) != self._state.head.peer_digest:
+            await self._continue_from_peer()
 
     async def _continue_from_peer(self) -> NoReturn:
         """End the run, which cancels this call. The next run reads the offset from the peer."""

@@ -18,6 +18,7 @@ from meshfold_core.errors import ConfigError
 from meshfold_core.extras import install_hint
 from meshfold_core.kernel.active_span import TraceContext
 from meshfold_core.kernel.tracing import SpanRecord
+from meshfold_mesh.telemetry.partial_success import observe_rejections
 from meshfold_mesh.telemetry.provider import sdk_tracer
 from meshfold_mesh.telemetry.settings import TelemetrySettings, otlp_variable
 from meshfold_mesh.telemetry.spans import SpanAttributes, Value, describe
@@ -35,8 +36,8 @@ class SpanExporter(Protocol):
         """Whether there is anything to export to."""
         ...
 
-    def export(self, spans: Sequence[Any]) -> bool:
-        """Export spans. Return whether the receiver accepted them."""
+    def export(self, spans: Sequence[Any]) -> int:
+        """Export spans. Return how many the receiver has accepted."""
         ...
 
     def shutdown(self) -> None:
@@ -54,6 +55,8 @@ class SdkExporter:
         self._warn = warn
         self._has_endpoint = settings.endpoint is not None
         self._exporters: list[Any] = []
+        #: the spans that each receiver has rejected in the running export
+        self._rejected: list[int] = []
         if self._has_endpoint:
             self._add(_OTLP["http/protobuf"], endpoint=settings.endpoint)
         elif sdk_tracer() is None:
@@ -78,7 +81,9 @@ class SdkExporter:
             )
             return
         try:
-            self._exporters.append(points[name].load()(**options))
+            exporter = points[name].load()(**options)
+            observe_rejections(exporter, self._rejected.append)
+            self._exporters.append(exporter)
         except Exception as error:  # noqa: BLE001 - a plugin can raise anything, and must not stop the node
             self._warn(f"cannot create the trace exporter {name!r}: {error}; check its OTEL_* variables")
 
@@ -87,7 +92,7 @@ class SdkExporter:
         """See `SpanExporter.has_receiver`."""
         return bool(self._exporters) or (not self._has_endpoint and sdk_tracer() is not None)
 
-    def export(self, spans: Sequence[Any]) -> bool:
+    def export(self, spans: Sequence[Any]) -> int:
         """See `SpanExporter.export`."""
         from opentelemetry.sdk.trace.export import SpanExportResult
 
@@ -95,8 +100,11 @@ class SdkExporter:
         if not self._has_endpoint and (tracer := sdk_tracer()) is not None:
             for span in spans:
                 tracer.span_processor.on_end(span)
-            return True
-        return {exporter.export(spans) for exporter in self._exporters} == {SpanExportResult.SUCCESS}
+            return len(spans)
+        self._rejected.clear()
+        if {exporter.export(spans) for exporter in self._exporters} != {SpanExportResult.SUCCESS}:
+            return 0
+        return max(0, len(spans) - max([0, *self._rejected]))
 
     def shutdown(self) -> None:
         """See `SpanExporter.shutdown`. The provider belongs to the application, and keeps running."""

@@ -180,11 +180,9 @@ class Recorder:
         except Exception:
             # A failing exporter must not stop the node. Its spans are counted as failed.
             log.exception("spans not exported")
-            arrived = False
-        if arrived:
-            self._exported += len(records)
-        else:
-            self._failed += len(records)
+            arrived = 0
+        self._exported += arrived
+        self._failed += len(records) - arrived
 
     @property
     def is_on(self) -> bool:
