@@ -234,6 +234,13 @@ async def test_a_server_selects_only_charsets_that_decode_in_one_pass(
         assert [item.value for item in (await source.read()).items] == [text]
 
 
+async def test_a_key_in_the_query_is_redacted_from_an_echo(server: HttpServer) -> None:
+    await server.start()
+    server.answer = lambda request: (403, request.target.encode(), {})
+    with pytest.raises(ConnectionError, match="line=7&api_key=REDACTED&k=REDACTED"):
+        await values_of(HttpSource(f"{server.url}?line=7&api_key=se%2Bsame&k=0123456789abcdef"), 1)
+
+
 async def test_cookies_do_not_accumulate(server: HttpServer) -> None:
     await server.start()
     server.answer = lambda _: (200, 1, {"Set-Cookie": f"cookie{len(server.requests)}=1"})

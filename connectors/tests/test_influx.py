@@ -16,7 +16,7 @@ from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import events_of, opened
 from connectors.tests.support.real_peers import Server, program
 from mesh.tests.support.window_results import result
-from meshfold.connectors import Influx, Setup, Sink
+from meshfold.connectors import Influx, Setup, Sink, Tls
 from meshfold.connectors.conformance import SinkConformance
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import ConfigError, Rejected
@@ -128,6 +128,9 @@ async def test_fields_escapes_a_conflict_of_types_tls_and_a_login(
         async with opened(sink, values):
             with pytest.raises(ConfigError, match="conflict") if kind is str else contextlib.nullcontext():
                 await sink.write(events_of(values, value), b"")
+    with pytest.raises(ConnectionError, match="mismatch"):
+        async with opened(make(password="sesame", tls=Tls(certificates.ca, server_name="other.local"))):
+            pass
     with pytest.raises(ConfigError, match="401"):
         async with opened(make(password="wrong")):
             pass

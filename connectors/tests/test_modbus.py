@@ -21,7 +21,7 @@ from connectors.tests.support.real_peers import ModbusDevice, modbus_program
 from meshfold.connectors import Modbus, Source, Tls
 from meshfold.connectors.conformance import SourceConformance
 from meshfold.core import Schema, WriteBinding
-from meshfold.core.errors import Rejected
+from meshfold.core.errors import ConfigError, Rejected
 from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S, Harness, until
 
 pytestmark = pytest.mark.slow
@@ -136,6 +136,14 @@ async def test_rtu_on_a_serial_line() -> None:
             with pytest.raises(Rejected):
                 await source.write("pump", 2.0)
             assert await polled(source) == {"load": 871.5, "pump": 1, "wide": 0.1}
+            make = partial(Modbus, f"rtu://{os.ttyname(ours)}", tags=[pump], parity="N", timeout="30s")
+            async with opened(other := make(every="1ms")):
+                values = await asyncio.gather(polled(other), source.write("wide", 0.2), polled(other))
+                assert values == [{"pump": 1}, 0.2, {"pump": 1}]
+            with pytest.raises(ConfigError, match="other settings"):
+                async with opened(make(baud=9600)):
+                    pass
+            assert await source.write("pump", 0.0) == 0
     finally:
         device.kill()
         await device.communicate()

@@ -1,6 +1,7 @@
 """MQTT against mosquitto."""
 
 import asyncio
+import socket
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -28,7 +29,7 @@ from meshfold.connectors import MqttSink, MqttSource, Readings, Sink, Source, Tl
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
 from meshfold.core.errors import Rejected
 from meshfold_connectors import mqtt_connection, mqtt_retained
-from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
+from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S, until
 from meshfold_connectors.mqtt_packet_ids import PacketIds
 from meshfold_connectors.mqtt_properties import split_properties
 
@@ -343,6 +344,33 @@ async def test_tls_with_a_client_certificate_and_a_password(
     ):
         with pytest.raises(OSError, match=error):
             async with opened(MqttSource(url, topics=["a"], password=password, tls=tls)):
+                pass
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.parametrize("scheme", ["ws", "wss"])
+async def test_websocket_and_the_name_of_a_server(
+    broker: Mosquitto, certificates: Certificates, scheme: str
+) -> None:
+    port, server = broker.free_port(), certificates.server
+    files = (f"certfile {server.cert}", f"keyfile {server.key}") if scheme == "wss" else ()
+    listener = (f"listener {port} 127.0.0.1", "protocol websockets", "socket_domain ipv4", *files)
+    broker.configure("allow_anonymous true", "max_queued_messages 0", *listener)
+    await broker.start()
+    await until(partial(is_listening, port))
+    url = f"{scheme}://localhost:{port}"
+    tls = Tls(server.ca, server_name="127.0.0.1") if files else None
+    source = MqttSource(url, topics=["out"], tls=tls)
+    async with opened(source), opened(sink := MqttSink(url, topic="out", tls=tls, client_id="other")):
+        await sink.write(events_of(NUMBERS, *map(float, range(300))), b"")
+        assert values(await read_until(source, lambda items: len(items) == 300)) == list(range(300))
+    if files:
+        with pytest.raises(OSError, match="mismatch"):
+            async with opened(MqttSource(url, topics=["out"], tls=Tls(server.ca, server_name="other.local"))):
                 pass
 
 

@@ -15,7 +15,7 @@ import asyncpg
 import pytest
 
 from connectors.tests.support.certificates import Certificates
-from connectors.tests.support.direct import events_of, opened
+from connectors.tests.support.direct import declared, events_of, opened
 from connectors.tests.support.real_peers import Database
 from mesh.tests.support.window_results import hourly_result, result, store
 from meshfold.connectors import Postgres, Setup, Sink, Tls
@@ -505,3 +505,29 @@ async def test_a_constraint_rejects_events_only_if_it_accepts_another_row(peer: 
             with pytest.raises(ConfigError):
                 await sink.write([later], b"3")
         await peer.query("DROP TABLE numbers")
+
+
+@pytest.mark.parametrize("kind", ["timestamptz(3)", "timestamp", "date", "text"])
+async def test_a_time_column_that_changes_times_is_refused_until_it_is_altered(
+    peer: Table, kind: str
+) -> None:
+    await peer.start()
+    await peer.query(OWN_TABLE.replace("timestamptz", kind).format(", UNIQUE (time, event_id)"))
+    with pytest.raises(ConfigError, match="changes the times") as raised:
+        async with opened(peer.connector()()):
+            pass
+    await peer.query(raised.value.fix.removeprefix("run: "))
+    async with opened(sink := peer.connector()()):
+        await sink.write(events_of(RESULTS, 1.0), b"")
+    assert await peer.received() == [1]
+
+
+async def test_fields_with_the_names_of_system_columns_are_renamed(peer: Table) -> None:
+    await peer.start()
+    boxes = declared({"xmin": "float", "xmin_": "float", "ctid": "int"})
+    async with opened(sink := peer.connector()(), boxes):
+        await sink.write(events_of(boxes, {"xmin": 1.5, "xmin_": 2.5, "ctid": 3}), b"")
+        # A pooler in transaction mode would lose those with names.
+        named = "SELECT count(*) FROM pg_prepared_statements"
+        assert await vars(sink)["_connection"].fetchval(named) == 0
+    assert await peer.query("SELECT xmin__, xmin_, ctid_ FROM numbers") == [(1.5, 2.5, 3)]

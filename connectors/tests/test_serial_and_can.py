@@ -215,6 +215,13 @@ class TestCanAdapter(SourceConformance):
         gc.collect()
 
 
+async def test_a_bus_with_only_error_frames_is_a_gap(wire: Wire) -> None:
+    await wire.start()
+    async with opened(source := wire.connector()()):
+        wire.pause()
+        assert (await source.read()).missing == "the bus has reported an error"
+
+
 async def test_signals_are_scaled_and_an_error_frame_is_a_gap_that_ends_nothing(wire: Wire) -> None:
     await wire.start()
     async with opened(source := wire.connector()()):

@@ -14,6 +14,7 @@ from meshfold.connectors import (
     Influx,
     Modbus,
     MqttSource,
+    NatsSink,
     Postgres,
     Tls,
 )
@@ -56,6 +57,13 @@ from meshfold_connectors.modbus_tag_list import read_tags
         (HttpSink, "http://erp/{key}", {"format": "array"}, "cannot have a placeholder"),
         (FileSource, "logs", {"pattern": "../*"}, "not a pattern"),
         (FileSource, "logs", {"pattern": "*", "delimiter": ";"}, "only CSV"),
+        (HttpSink, "http://plant:1/sesame@erp/", {}, "%40"),
+        (
+            HttpSink,
+            "https://erp",
+            {"token_url": "http://login", "client_id": "a", "client_secret": "b"},
+            "plaintext",
+        ),
         (HttpApi, "0.0.0.0:80", {}, "in plaintext"),
         (HttpApi, "127.0.0.1:80", {"token_grace": "31d"}, "grace period"),
         (HttpApi, "0.0.0.0:80", {"insecure": True, "public": ["a/b/c"]}, "give the clients a token"),
@@ -67,6 +75,25 @@ def test_wrong_settings_are_refused_without_showing_a_secret(
     with pytest.raises(ConfigError, match=error) as raised:
         kind(url, **options)
     assert "sesame" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "url", "options"),
+    [
+        (Postgres, "postgresql://plant@HOST/plant", {"table": "a"}),
+        (Influx, "http://plant@HOST:8086/write?db=a&org=ops@example.com", {"measurement": "a"}),
+        (MqttSource, "ws://plant@HOST", {"topics": ["a"]}),
+        (NatsSink, "nats://plant@HOST", {"subject": "a"}),
+        (HttpSource, "http://plant@HOST/users/ops@example.com", {}),
+    ],
+)
+def test_a_password_leaves_the_machine_in_plaintext_only_if_that_is_stated(
+    kind: Any, url: str, options: Any
+) -> None:
+    with pytest.raises(ConfigError, match="db.* in plaintext.*insecure"):
+        kind(url.replace("HOST", "db"), password="sesame", **options)
+    for host, insecure in (("db", True), ("localhost", False), ("[::1]", False)):
+        assert kind(url.replace("HOST", host), password="sesame", insecure=insecure, **options).reaches
 
 
 def test_a_missing_library_names_the_extra_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -93,7 +93,9 @@ class TwoSites:
         token = {"$file": "/etc/meshfold/secrets/scales"}
         gateway = {
             "files": {"gateway.toml": gateway_file},
-            "connections": {"scales": {"use": "nats", "url": f"nats://{SCALES}", "token": token}},
+            "connections": {
+                "scales": {"use": "nats", "url": f"nats://{SCALES}", "token": token, "insecure": True}
+            },
             "existingSecret": "line-7",
         }
         workers = [{"name": "link"}, {"name": "line-7", "gateway": gateway}]

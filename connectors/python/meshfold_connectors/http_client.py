@@ -12,7 +12,7 @@ import math
 import re
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from typing import Final, NamedTuple
 from urllib.parse import quote_plus, urlencode
@@ -44,6 +44,7 @@ REQUEST_SETTINGS: Final = (
     "client_secret",
     "token_parameters",
     "tls",
+    "insecure",
 )
 ANSWER_CHARS_MAX: Final = 200
 RETRY_AFTER_S_MAX: Final = 86_400.0
@@ -84,6 +85,7 @@ class HttpLogin:
     client_id: str | None = None
     client_secret: Secret | None = field(default=None, repr=False)
     token_parameters: Mapping[str, str] | None = None
+    insecure: bool = False
 
 
 class Response(NamedTuple):
@@ -136,14 +138,16 @@ class HttpClient:
         self._headers = httpx.Headers(headers)
         if "authorization" in self._headers:
             raise ConfigError("headers cannot contain a login", fix=_LOGIN_FIX, item="headers")
+        endpoint.require_encryption(login.token, login.password, login.client_secret, insecure=login.insecure)
         self.endpoint = endpoint
         self._login = login
         self._token_endpoint = None
         self.reaches = [endpoint.reach]
         if login.token_url is not None:
             self._token_endpoint = http_endpoint(login.token_url, None)
+            self._token_endpoint.require_encryption(login.client_secret, insecure=login.insecure)
             self.reaches.append(self._token_endpoint.reach)
-        self._http: HttpTransport | None = None
+        self._transports: dict[Endpoint, HttpTransport] = {}
         self._access_token = ""
         self._renew_s = -math.inf
         self._not_before_s = -math.inf
@@ -167,8 +171,15 @@ class HttpClient:
             self._login_headers = {name: token if login.token_header else f"Bearer {token}"}
         elif login.password is not None:
             self._login_headers = self._basic(str(self.endpoint.user), setup.reveal(login.password))
-        tls = self.endpoint.tls or (self._token_endpoint and self._token_endpoint.tls)
-        self._http = HttpTransport(tls.client_context() if tls else None, None, MESSAGE_BYTES_MAX)
+        for at in filter(None, (self.endpoint, self._token_endpoint)):
+            for key in at.query_keys:
+                setup.reveal(key)
+            tls = at.tls and (self.endpoint.tls or at.tls)
+            if tls is not None and at.host != self.endpoint.host:
+                tls = replace(tls, server_name=None)
+            self._transports[at] = HttpTransport(
+                tls.client_context() if tls else None, None, MESSAGE_BYTES_MAX
+            )
         self._cookies = httpx.Cookies()
 
     def _basic(self, user: str, password: str) -> dict[str, str]:
@@ -235,13 +246,13 @@ class HttpClient:
     async def _send(
         self, at: Endpoint, method: str, url: str, body: bytes | None, headers: Mapping[str, str]
     ) -> Response:
-        assert self._http is not None
+        http = self._transports[at]
         merged = httpx.Headers(_DEFAULT_HEADERS)
         merged.update(headers)
-        request = self._http.request(method, url, (at.host, at.port), merged, body)
+        request = http.request(method, url, (at.host, at.port), merged, body)
         self._cookies.set_cookie_header(request)
         try:
-            response, received = await self._http.send(request)
+            response, received = await http.send(request)
         except BodyTooLarge:
             what = f"the response of {at.address} is larger than {MESSAGE_BYTES_MAX >> 20} MiB"
             raise ConfigError(what, fix="request smaller pages", item="url") from None
@@ -285,9 +296,8 @@ class HttpClient:
 
     async def close(self) -> None:
         """Close the connections. Idempotent."""
-        if self._http is not None:
-            await self._http.aclose()
-        self._http = None
+        while self._transports:
+            await self._transports.popitem()[1].aclose()
 
 
 def _next_link(header: str) -> str | None:

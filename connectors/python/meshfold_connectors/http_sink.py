@@ -56,8 +56,8 @@ class HttpSink:
         `lines` as JSON Lines. The option `batch` of the sink limits its size
     :param envelope: send a JSON object with `id`, `device`, `key`, `time` (in ns) and `value`
     :param headers: further headers of each request. They can replace `Content-Type`
-    :param token, token_header, password, token_url, client_id, client_secret, token_parameters, tls: as for
-        `HttpSource`
+    :param token, token_header, password, token_url, client_id, client_secret, token_parameters, tls,
+        insecure: as for `HttpSource`
     :raises ConfigError: if an argument is invalid
     """
 
@@ -80,10 +80,11 @@ class HttpSink:
         client_secret: Secret | None = None,
         token_parameters: Mapping[str, str] | None = None,
         tls: Tls | None = None,
+        insecure: bool = False,
     ) -> None:
         endpoint = http_endpoint(url, tls)
         login = HttpLogin(
-            token, password, token_header, token_url, client_id, client_secret, token_parameters
+            token, password, token_header, token_url, client_id, client_secret, token_parameters, insecure
         )
         self._client = HttpClient(endpoint, login, headers)
         self.reaches = self._client.reaches

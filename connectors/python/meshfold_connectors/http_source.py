@@ -91,6 +91,7 @@ class HttpSource:
         4.4). The access token is renewed before it expires, and after the status 401
     :param token_parameters: further parameters of the token request, such as `scope` or `audience`
     :param tls: the certificates for an `https://` URL. They also apply to `token_url`
+    :param insecure: whether the login may be sent to another machine without TLS
     :raises ConfigError: if an argument is invalid
     :raises WiringError: if a duration is invalid
     """
@@ -122,9 +123,10 @@ class HttpSource:
         client_secret: Secret | None = None,
         token_parameters: Mapping[str, str] | None = None,
         tls: Tls | None = None,
+        insecure: bool = False,
     ) -> None:
         login = HttpLogin(
-            token, password, token_header, token_url, client_id, client_secret, token_parameters
+            token, password, token_header, token_url, client_id, client_secret, token_parameters, insecure
         )
         self._client = HttpClient(http_endpoint(url, tls), login, headers)
         self.reaches = self._client.reaches

@@ -76,11 +76,12 @@ class Influx:
     :param token: a token to send as a bearer token
     :param password: the password for basic authentication. It requires `USER@` before the host in the URL
     :param tls: the certificates for an `https://` URL
+    :param insecure: whether the login may be sent to another machine without TLS
     :param provisional: whether to write provisional results. With False, it writes only final ones
     :raises ConfigError: if an argument is invalid
     """
 
-    connection_settings = ("url", "token", "password", "tls")
+    connection_settings = ("url", "token", "password", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "http://NAME/write?db=example"}
     batch = 5000
 
@@ -94,6 +95,7 @@ class Influx:
         token: Secret | None = None,
         password: Secret | None = None,
         tls: Tls | None = None,
+        insecure: bool = False,
         provisional: bool = True,
     ) -> None:
         endpoint = http_endpoint(url, tls)
@@ -106,7 +108,7 @@ class Influx:
                 "a login needs either a token, or USER@ in the URL with a password", item="password"
             )
         content_type = {"Content-Type": "text/plain; charset=utf-8"}
-        self._client = HttpClient(endpoint, HttpLogin(token, password), content_type)
+        self._client = HttpClient(endpoint, HttpLogin(token, password, insecure=insecure), content_type)
         self.reaches = self._client.reaches
         try:
             pairs = (f"{escaped(tag)}={escaped(text)}" for tag, text in sorted((tags or {}).items()))

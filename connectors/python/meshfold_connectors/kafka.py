@@ -77,7 +77,9 @@ def _without_avro(message: Any, schemas: Mapping[int, Lookup]) -> bytes | None:
         raise ValueError(f"it is not Avro of the schema {schema_id}: {error}") from None
 
 
-def _registry_at(url: str | None, password: Secret | None, tls: Tls | None) -> SchemaRegistry | None:
+def _registry_at(
+    url: str | None, password: Secret | None, tls: Tls | None, *, insecure: bool
+) -> SchemaRegistry | None:
     if url is None:
         if password is not None or tls is not None:
             raise ConfigError("the settings of a registry need its URL", item="schema_registry")
@@ -85,7 +87,7 @@ def _registry_at(url: str | None, password: Secret | None, tls: Tls | None) -> S
     require_extra("schema_registry", "avro", "fastavro", "httpx")
     from meshfold_connectors.schema_registry import SchemaRegistry
 
-    return SchemaRegistry(url, password, tls)
+    return SchemaRegistry(url, password, tls, insecure=insecure)
 
 
 def _committed(consumer: Any, partitions: list[TopicPartition]) -> list[TopicPartition]:
@@ -113,7 +115,13 @@ class _Cluster:
 
     @classmethod
     def of(
-        cls, url: str | Sequence[str], password: Secret | None, mechanism: str, tls: Tls | None
+        cls,
+        url: str | Sequence[str],
+        password: Secret | None,
+        mechanism: str,
+        tls: Tls | None,
+        *,
+        insecure: bool,
     ) -> _Cluster:
         urls = [url] if isinstance(url, str) else url
         endpoints = [
@@ -123,6 +131,11 @@ class _Cluster:
             raise ConfigError("all URLs must have the same scheme and user", item="url")
         if (password is None) != (endpoints[0].user is None):
             raise ConfigError("a login needs USER@ in the URL and a password", item="password")
+        if tls is not None and tls.server_name is not None:
+            fix = "remove it, because each broker advertises a name of its own"
+            raise ConfigError("Kafka does not support server_name", fix=fix, item="tls")
+        for endpoint in endpoints:
+            endpoint.require_encryption(password, insecure=insecure)
         return cls(endpoints, password, mechanism)
 
     @property
@@ -216,6 +229,7 @@ class KafkaSource:
     :param password: the SASL password of the user in the URL
     :param mechanism: the SASL mechanism
     :param tls: the certificates for a `kafkas://` URL
+    :param insecure: whether the login may be sent to another machine without TLS
     :param schema_registry: a registry with Confluent's API, as `http://USER@HOST:PORT/PATH` or `https://`
     :param schema_registry_password: the password of the user in that URL, for basic authentication
     :param schema_registry_tls: the certificates for an `https://` registry
@@ -228,6 +242,7 @@ class KafkaSource:
         "password",
         "mechanism",
         "tls",
+        "insecure",
         "schema_registry",
         "schema_registry_password",
         "schema_registry_tls",
@@ -248,13 +263,16 @@ class KafkaSource:
         password: Secret | None = None,
         mechanism: _Mechanism = "SCRAM-SHA-512",
         tls: Tls | None = None,
+        insecure: bool = False,
         schema_registry: str | None = None,
         schema_registry_password: Secret | None = None,
         schema_registry_tls: Tls | None = None,
     ) -> None:
-        self._cluster = _Cluster.of(url, password, mechanism, tls)
+        self._cluster = _Cluster.of(url, password, mechanism, tls, insecure=insecure)
         self.reaches = [endpoint.reach for endpoint in self._cluster.endpoints]
-        self._registry = _registry_at(schema_registry, schema_registry_password, schema_registry_tls)
+        self._registry = _registry_at(
+            schema_registry, schema_registry_password, schema_registry_tls, insecure=insecure
+        )
         if self._registry is not None:
             self.reaches += self._registry.reaches
         if isinstance(topics, str) or not topics:
@@ -441,14 +459,14 @@ class KafkaSink:
     >>> KafkaSink("kafkas://broker.local", topic="means").reaches
     [Reach(effect='connect', target='broker.local:9093')]
 
-    :param url: the bootstrap servers. This, `password`, `mechanism` and `tls` are the same as for
+    :param url: the bootstrap servers. This, `password`, `mechanism`, `tls` and `insecure` are the same as for
         `KafkaSource`
     :param topic: the name of the topic
     :param envelope: send a JSON object with `id`, `device`, `key`, `time` (in ns) and `value`
     :raises ConfigError: if an argument is invalid
     """
 
-    connection_settings = ("url", "password", "mechanism", "tls")
+    connection_settings = ("url", "password", "mechanism", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "kafka://NAME"}
 
     def __init__(
@@ -460,8 +478,9 @@ class KafkaSink:
         password: Secret | None = None,
         mechanism: _Mechanism = "SCRAM-SHA-512",
         tls: Tls | None = None,
+        insecure: bool = False,
     ) -> None:
-        self._cluster = _Cluster.of(url, password, mechanism, tls)
+        self._cluster = _Cluster.of(url, password, mechanism, tls, insecure=insecure)
         self.reaches = [endpoint.reach for endpoint in self._cluster.endpoints]
         self._topic = topic
         self.publication = Publication(self._cluster.servers, topic, ".")

@@ -4,9 +4,8 @@ The library's own retries and reconnects are disabled, because a retried request
 """
 
 import asyncio
-import socket
-import struct
-import sys
+import contextlib
+import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -15,12 +14,12 @@ from typing import Any, ClassVar, Final, Literal
 from pymodbus import FramerType
 from pymodbus.client import AsyncModbusSerialClient, AsyncModbusTcpClient, AsyncModbusTlsClient
 from pymodbus.client.base import ModbusBaseClient
-from pymodbus.exceptions import ModbusIOException
 from pymodbus.pdu import ModbusPdu, PDUexception
 
 from meshfold_connectors.allowed_path import PathSetting
 from meshfold_connectors.endpoint import Endpoint, Reach
 from meshfold_connectors.modbus_blocks import REGISTERS_MAX, Block, blocks_of
+from meshfold_connectors.modbus_line import ModbusLine
 from meshfold_connectors.modbus_tag_list import read_tags
 from meshfold_connectors.modbus_tags import Tag, exponent_of
 from meshfold_connectors.reading_buffer import READ_MAX
@@ -65,7 +64,9 @@ class Modbus:
     its own tags.
 
     The source adapts to the exception codes of a device. It splits a request that is too large, pauses for a
-    device that is busy, and writes with another function code if one is not supported.
+    device that is busy, and writes with another function code if one is not supported. If the device closes
+    an idle connection, it connects again for the next request. Sources of one node with the same serial port
+    or `rtu+tcp://` address take turns, so each can have its own `every`.
 
     Each tag has these fields:
 
@@ -131,7 +132,7 @@ class Modbus:
         self.reaches = [
             self._endpoint.reach if self._endpoint else Reach("devices", url.removeprefix("rtu://"))
         ]
-        self._line: dict[str, Any] = {"baudrate": baud, "parity": parity, "stopbits": stop_bits}
+        self._serial: dict[str, Any] = {"baudrate": baud, "parity": parity, "stopbits": stop_bits}
         self._tags = read_tags(tags)
         self.tag_keys = tuple(self._tags)
         self._every_s = positive_ns(every, "every") / 1e9
@@ -145,8 +146,8 @@ class Modbus:
         self._write_functions = write_functions
         self._has_request_ids = self._endpoint is not None and self._endpoint.scheme != "rtu+tcp"
         self._forget_limits()
-        self._client: ModbusBaseClient | None = None
-        #: until when each silent unit is left out
+        self._is_open = False
+        #: `ModbusLine.silent`, which outlasts a connection
         self._silent: dict[int, float] = {}
 
     def _forget_limits(self) -> None:
@@ -164,31 +165,33 @@ class Modbus:
         # On a serial line, a late response can still arrive after a reconnect.
         if self._has_request_ids:
             self._silent.clear()
-        #: held for each read and each setpoint, so that the next sees whether its unit has become silent
-        self._line_lock = asyncio.Lock()
         #: the units that have responded to their last request of this poll
         self._responsive: set[int] = set()
         self._due_s = time.monotonic()
         #: the readings for the next `read`, and the error that follows them
         self._polled: list[Reading] = []
         self._failure: Exception | None = None
-        client = self._client = self._new_client()
-        client.set_max_no_responses(sys.maxsize)
-        if not await client.connect():
-            raise ConnectionError(f"cannot connect to {self.reaches[0].target}")
-        self._idle_since_s = time.monotonic()
-        connection = client.ctx.transport.get_extra_info("socket") if self._endpoint else None
-        if connection is not None:
-            # A close then discards what is unsent.
-            # Otherwise the system would keep trying to deliver a setpoint.
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        name = self.reaches[0].target
+        if self._endpoint is None:
+            device = await asyncio.to_thread(os.path.realpath, name)
+            line = ModbusLine.acquire(device, name, self._new_client, self._serial)
+        else:
+            line = ModbusLine.acquire(
+                id(self) if self._has_request_ids else name, name, self._new_client, None
+            )
+        self._line = line
+        self._is_open = True
+        line.silent |= self._silent
+        self._silent = line.silent
+        async with line.lock:
+            await line.connect(self._timeout_s)
 
     def _new_client(self) -> ModbusBaseClient:
         endpoint = self._endpoint
         # The library must neither reconnect nor retry, because the request could be a setpoint.
         options: dict[str, Any] = {"timeout": self._timeout_s, "retries": 0, "reconnect_delay": 0}
         if endpoint is None:
-            return AsyncModbusSerialClient(self.reaches[0].target, **self._line, **options)
+            return AsyncModbusSerialClient(self.reaches[0].target, **self._serial, **options)
         if endpoint.tls is not None:
             context = endpoint.tls.client_context()
             return AsyncModbusTlsClient(endpoint.host, port=endpoint.port, sslctx=context, **options)
@@ -237,7 +240,7 @@ class Modbus:
             self.holds_readings = bool(self._polled)
 
     async def _poll(self, block: Block) -> list[Reading]:
-        async with self._line_lock:
+        async with self._line.lock:
             if time.monotonic() < self._silent.get(block.unit, 0.0):
                 return block.bad(f"unit {block.unit} does not respond")
             response = await self._read_when_ready(block)
@@ -280,35 +283,21 @@ class Modbus:
         return response
 
     async def _read_block(self, block: Block) -> ModbusPdu | None:
-        client = self._connected()
+        client = self._line.client
         read = {
             "holding": client.read_holding_registers,
             "input": client.read_input_registers,
             "coil": client.read_coils,
             "discrete": client.read_discrete_inputs,
         }[block.table]
-        return await self._request(partial(read, block.address, count=block.size, device_id=block.unit))
-
-    def _connected(self) -> ModbusBaseClient:
-        if self._client is None or not self._client.connected:
-            raise ConnectionError(f"the connection to {self.reaches[0].target} has ended")
-        return self._client
+        send = partial(read, block.address, count=block.size, device_id=block.unit)
+        # The device may have closed the idle connection just before the request.
+        with contextlib.suppress(ConnectionResetError):
+            return await self._request(send)
+        return await self._request(send)
 
     async def _request(self, send: Callable[[], Awaitable[ModbusPdu]]) -> ModbusPdu | None:
-        """Send a request after the pause. Return None if the unit does not respond."""
-        if self._pause_s:
-            await asyncio.sleep(self._idle_since_s + self._pause_s - time.monotonic())
-            self._connected()
-        try:
-            return await send()
-        except ModbusIOException:
-            task = asyncio.current_task()
-            if task is not None and task.cancelling():
-                raise asyncio.CancelledError from None
-            self._connected()
-            return None
-        finally:
-            self._idle_since_s = time.monotonic()
+        return await self._line.request(send, timeout_s=self._timeout_s, pause_s=self._pause_s)
 
     async def write(self, key: str, value: Any) -> Any:
         """Write a value to a tag once, without retries, and return the value that is read back.
@@ -323,10 +312,19 @@ class Modbus:
         if tag is None or not tag.writable:
             raise Rejected(f"there is no writable tag {key!r:.80}")
         block = Block(tag)
-        async with self._line_lock:
-            if self._client is None or not self._client.connected or tag.unit in self._silent:
+        if not self._is_open:
+            raise Rejected(f"unit {tag.unit} does not respond")
+        async with self._line.lock:
+            with contextlib.suppress(ConnectionError):
+                await self._line.connect(self._timeout_s)
+            if not self._line.client.connected or tag.unit in self._silent:
                 raise Rejected(f"unit {tag.unit} does not respond")
-            words = await self._write_tag(tag, block, value)
+            try:
+                words = await self._write_tag(tag, block, value)
+            except OSError, asyncio.CancelledError:
+                # Other sources would keep the connection open, and the setpoint could still be delivered.
+                self._line.client.close()
+                raise
         (confirmed,) = block.decode(words, 0, numeric=self._is_numeric)
         (reading,) = await self._poll(block)
         return next((item.value for item in (reading, confirmed) if item.quality == "good"), value)
@@ -353,7 +351,7 @@ class Modbus:
     async def _write_bit(self, tag: Tag, block: Block, words: list[int]) -> None:
         index, mask = next((index, mask) for index, mask in enumerate(tag.encode(1)) if mask)
         send = partial(
-            self._connected().mask_write_register,
+            self._line.client.mask_write_register,
             address=tag.address + index,
             and_mask=mask ^ 0xFFFF,
             or_mask=words[index],
@@ -370,7 +368,7 @@ class Modbus:
         return list(_words(block, response))
 
     async def _write_words(self, tag: Tag, words: list[int]) -> None:
-        client = self._connected()
+        client = self._line.client
         functions: dict[int, tuple[Any, Any]] = {16: (client.write_registers, words)}
         if tag.is_bit:
             functions = {5: (client.write_coil, bool(words[0])), 15: (client.write_coils, [bool(words[0])])}
@@ -406,9 +404,9 @@ class Modbus:
 
     async def close(self) -> None:
         """See `Source.close`."""
-        if self._client is not None:
-            self._client.close()
-        self._client = None
+        if self._is_open:
+            self._line.release()
+        self._is_open = False
 
 
 def _words(block: Block, response: ModbusPdu) -> Sequence[int]:

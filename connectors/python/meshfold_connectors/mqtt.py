@@ -17,9 +17,14 @@ from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from meshfold_connectors.decoder import MessageDecoder, mark_snapshots
-from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import has_placeholder, name_for, partial_headers, payload_of
-from meshfold_connectors.mqtt_connection import IN_FLIGHT_MAX, PORTS, Broker, Message, MqttConnection
+from meshfold_connectors.mqtt_connection import (
+    IN_FLIGHT_MAX,
+    Broker,
+    Message,
+    MqttConnection,
+    broker_endpoint,
+)
 from meshfold_connectors.mqtt_retained import RetainedBarrier
 from meshfold_connectors.mqtt_status import StatusTopic
 from meshfold_connectors.tls import Tls
@@ -97,7 +102,8 @@ class MqttSource:
     >>> MqttSource("mqtts://gateway@broker.local", topics=["plant/+/celsius"]).reaches
     [Reach(effect='connect', target='broker.local:8883')]
 
-    :param url: `mqtt://USER@HOST:PORT`, or `mqtts://` for TLS
+    :param url: `mqtt://USER@HOST:PORT`, or `mqtts://` for TLS. WebSocket is `ws://` or `wss://`, with a path
+        that is `/mqtt` by default
     :param topics: the topic filters, which must not overlap
     :param fields: expressions that split, filter and convert messages into readings. See
         `docs/reference/messages.md`. By default, the whole message is the value
@@ -108,13 +114,14 @@ class MqttSource:
     :param dropped_topic: the topic on which the broker counts the messages that it has dropped for any
         client, such as Mosquitto's `$SYS/broker/publish/messages/dropped`. An increase is reported as a gap
     :param password: the password of the user in the URL
-    :param tls: the certificates for an `mqtts://` URL
+    :param tls: the certificates for an `mqtts://` or `wss://` URL
+    :param insecure: whether the login may be sent to another machine without TLS
     :param client_id: the MQTT client id. None derives it from the mesh, the node and the source
     :param version: the MQTT protocol version
     :raises ConfigError: if an argument is invalid
     """
 
-    connection_settings = ("url", "sparkplug", "password", "tls", "client_id", "version")
+    connection_settings = ("url", "sparkplug", "password", "tls", "insecure", "client_id", "version")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "mqtt://NAME"}
 
     def __init__(
@@ -128,10 +135,12 @@ class MqttSource:
         dropped_topic: str | None = None,
         password: Secret | None = None,
         tls: Tls | None = None,
+        insecure: bool = False,
         client_id: str | None = None,
         version: Literal["5", "3.1.1"] = "5",
     ) -> None:
-        self._broker = Broker(Endpoint.parse(url, PORTS, tls, secure="mqtts"), password, version, client_id)
+        self._broker = Broker(broker_endpoint(url, tls), password, version, client_id)
+        self._broker.endpoint.require_encryption(password, insecure=insecure)
         self.reaches = [self._broker.endpoint.reach]
         self._topics = _checked_filters(topics)
         self.topic_filters = [_filter_of(self._broker, topic) for topic in self._topics]
@@ -407,7 +416,7 @@ class MqttSink:
     >>> MqttSink("mqtt://broker.local", topic="means/{key}").reaches
     [Reach(effect='connect', target='broker.local:1883')]
 
-    :param url: the broker. This, `password`, `tls`, `client_id` and `version` are the same as for
+    :param url: the broker. This, `password`, `tls`, `insecure`, `client_id` and `version` are the same as for
         `MqttSource`
     :param topic: the topic to publish to. `{device}` and `{key}` are replaced by those of the event
     :param envelope: send a JSON object with `id`, `device`, `key`, `time` (in ns) and `value`
@@ -418,7 +427,7 @@ class MqttSink:
     :raises ConfigError: if an argument is invalid
     """
 
-    connection_settings = ("url", "password", "tls", "client_id", "version")
+    connection_settings = ("url", "password", "tls", "insecure", "client_id", "version")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "mqtt://NAME"}
 
     def __init__(
@@ -431,10 +440,12 @@ class MqttSink:
         status_topic: str | None = None,
         password: Secret | None = None,
         tls: Tls | None = None,
+        insecure: bool = False,
         client_id: str | None = None,
         version: Literal["5", "3.1.1"] = "5",
     ) -> None:
-        self._broker = Broker(Endpoint.parse(url, PORTS, tls, secure="mqtts"), password, version, client_id)
+        self._broker = Broker(broker_endpoint(url, tls), password, version, client_id)
+        self._broker.endpoint.require_encryption(password, insecure=insecure)
         self.reaches = [self._broker.endpoint.reach]
         if not topic or not {"+", "#"}.isdisjoint(topic):
             raise ConfigError(f"nothing can be published on {topic!r:.100}", item="topic")

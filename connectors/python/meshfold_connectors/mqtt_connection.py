@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
+from urllib.parse import quote
 
 from paho.mqtt import client as paho
 from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
@@ -21,14 +22,15 @@ from paho.mqtt.reasoncodes import ReasonCode
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.mqtt_packet_ids import PacketIds
 from meshfold_connectors.mqtt_properties import split_properties
+from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Server
 from meshfold_core.concurrency.tasks import uninterrupted, wait_for_event
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Secret, Setup
 
-__all__ = ("IN_FLIGHT_MAX", "PORTS", "Broker", "Message", "MqttConnection")
+__all__ = ("IN_FLIGHT_MAX", "Broker", "Message", "MqttConnection", "broker_endpoint")
 
-PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
+PORTS: Final = {"mqtt": 1883, "mqtts": 8883, "ws": 80, "wss": 443}
 KEEP_ALIVE_S: Final = 15
 #: Messages that the broker may send before the first is acknowledged,
 #: and that one read of the socket consumes.
@@ -40,6 +42,13 @@ GATHER_S: Final = 0.1
 SILENCE_S_MIN: Final = 0.002
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
 _QOS_BITS: Final = 0b110
+
+
+def broker_endpoint(url: str, tls: Tls | None) -> Endpoint:
+    """Parse the URL of a broker. Raises `ConfigError`."""
+    endpoint = Endpoint.parse(url, PORTS, tls, secure="mqtts wss")
+    # The library puts the path into a request as it is.
+    return endpoint._replace(path=quote(endpoint.path, safe="%/:@!$&'()*+,;="))
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +135,10 @@ class MqttConnection:
             clean_session=None if self.is_v5 else not keeps_session,
             protocol=paho.MQTTv5 if self.is_v5 else paho.MQTTv311,
             manual_ack=True,
+            transport="websockets" if broker.endpoint.scheme in ("ws", "wss") else "tcp",
         )
         endpoint = broker.endpoint
+        client.ws_set_options(endpoint.path or "/mqtt")
         if endpoint.user is not None:
             client.username_pw_set(
                 endpoint.user, None if broker.password is None else setup.reveal(broker.password)
@@ -314,8 +325,9 @@ class MqttConnection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, is_corked)
 
     def _has_decrypted_bytes(self) -> bool:
-        connection = self.client.socket()
-        return isinstance(connection, ssl.SSLSocket) and connection.pending() > 0
+        # A WebSocket has this method, too.
+        pending = getattr(self.client.socket(), "pending", None)
+        return pending is not None and pending() > 0
 
     @property
     def has_ended(self) -> bool:

@@ -71,12 +71,15 @@ class _Server:
     error: Exception | None = None
 
     @classmethod
-    def of(cls, url: str, password: Secret | None, token: Secret | None, tls: Tls | None) -> _Server:
+    def of(
+        cls, url: str, password: Secret | None, token: Secret | None, tls: Tls | None, *, insecure: bool
+    ) -> _Server:
         endpoint = Endpoint.parse(url, {"nats": 4222, "tls": 4222}, tls, secure="tls")
         if (password is None) != (endpoint.user is None) or None not in (password, token):
             raise ConfigError(
                 "a login needs either a token, or USER@ in the URL with a password", item="password"
             )
+        endpoint.require_encryption(password, token, insecure=insecure)
         return cls(endpoint, password, token)
 
     async def connect(self, setup: Setup, on_error: Callable[[Exception], None] = lambda error: None) -> None:
@@ -150,10 +153,11 @@ class NatsSource:
     :param password: the password of the user in the URL
     :param token: an authentication token, as an alternative to a user and a password
     :param tls: the certificates for a `tls://` URL
+    :param insecure: whether the login may be sent to another machine without TLS
     :raises ConfigError: if an argument is invalid
     """
 
-    connection_settings = ("url", "password", "token", "tls")
+    connection_settings = ("url", "password", "token", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "nats://NAME"}
 
     #: whether the last `read` has left messages
@@ -169,8 +173,9 @@ class NatsSource:
         password: Secret | None = None,
         token: Secret | None = None,
         tls: Tls | None = None,
+        insecure: bool = False,
     ) -> None:
-        self._server = _Server.of(url, password, token, tls)
+        self._server = _Server.of(url, password, token, tls, insecure=insecure)
         self.reaches = [self._server.endpoint.reach]
         self.replays = stream is not None
         self._subject = _checked(subject)
@@ -336,14 +341,14 @@ class NatsSink:
     >>> NatsSink("nats://events.local", subject="means.{key}").reaches
     [Reach(effect='connect', target='events.local:4222')]
 
-    :param url: the server. This, `password`, `token` and `tls` are the same as for `NatsSource`
+    :param url: the server. This, `password`, `token`, `tls` and `insecure` are the same as for `NatsSource`
     :param subject: the subject to publish to. `{device}` and `{key}` are replaced by those of the event
     :param stream: the JetStream stream that must store the messages
     :param envelope: send a JSON object with `id`, `device`, `key`, `time` (in ns) and `value`
     :raises ConfigError: if an argument is invalid
     """
 
-    connection_settings = ("url", "password", "token", "tls")
+    connection_settings = ("url", "password", "token", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "nats://NAME"}
 
     def __init__(
@@ -356,8 +361,9 @@ class NatsSink:
         password: Secret | None = None,
         token: Secret | None = None,
         tls: Tls | None = None,
+        insecure: bool = False,
     ) -> None:
-        self._server = _Server.of(url, password, token, tls)
+        self._server = _Server.of(url, password, token, tls, insecure=insecure)
         self.reaches = [self._server.endpoint.reach]
         self._subject = _checked(subject)
         self.publication = Publication([Server.at("nats", self._server.endpoint)], subject, ".")

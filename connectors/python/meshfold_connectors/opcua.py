@@ -8,7 +8,7 @@ import asyncio
 import dataclasses
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC
 from typing import Any, ClassVar, Final, Literal, cast
 
@@ -26,6 +26,7 @@ from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.opcua_browse import browse_variables
 from meshfold_connectors.opcua_ids import NodeName
+from meshfold_connectors.opcua_limits import RequestSize
 from meshfold_connectors.opcua_values import ServerTypes
 from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
@@ -43,8 +44,6 @@ __all__ = ("OpcUa",)
 TIMEOUT_S: Final = 10.0
 #: Seconds between two attempts to subscribe to nodes that the server has rejected.
 RESUBSCRIBE_S: Final = 5.0
-#: Nodes of one request.
-REQUEST_MAX: Final = 500
 #: Changes of one node that the server holds between two messages.
 QUEUE_SIZE: Final = 100
 #: The bits of a status that say that this queue has overflowed.
@@ -124,6 +123,8 @@ class OpcUa:
             )
         if tls is not None and None in (tls.ca, tls.cert, tls.key):
             raise ConfigError("OPC UA needs the server's certificate as ca, and cert and key", item="tls")
+        if tls is not None and tls.server_name is not None:
+            raise ConfigError("OPC UA compares the whole certificate", fix="remove server_name", item="tls")
         if (password is None) != (self._endpoint.user is None) or (password is not None and tls is None):
             raise ConfigError("a login needs USER@ in the URL, a password and tls", item="password")
         if timestamp not in _TIMESTAMPS:
@@ -164,6 +165,8 @@ class OpcUa:
         #: the keys whose first good sample is still to come. A new monitored item reports the current value
         self._unsampled: set[str] = set()
         self._missing = await self._browsed() | self._named
+        limit = NodeIds.Server_ServerCapabilities_OperationLimits_MaxMonitoredItemsPerCall
+        self._request_size = await RequestSize.read(client, limit)
         self._subscription = await client.create_subscription(self._every_s * 1000, self)
         await self._subscription.subscribe_data_change(
             client.get_node(NodeIds.Server_ServerStatus_CurrentTime), sampling_interval=1000
@@ -201,25 +204,24 @@ class OpcUa:
                 self._buffer.put(Reading(key=key, quality="bad", reason=_lacks(name)))
             else:
                 wanted.setdefault(node, []).append(key)
-        all_nodes = list(wanted)
-        for first in range(0, len(all_nodes), REQUEST_MAX):
-            nodes = all_nodes[first : first + REQUEST_MAX]
-            for node in nodes:
-                self._keys[node] = list(dict.fromkeys([*self._keys.get(node, ()), *wanted[node]]))
-                self._unsampled.update(wanted[node])
-            results = await self._subscription.subscribe_data_change_many(
-                list(map(self._client.get_node, nodes)),
-                queuesize=QUEUE_SIZE,
-                sampling_interval=self._every_s * 1000,
-            )
-            for node, result in zip(nodes, results, strict=True):
-                for key in wanted[node]:
-                    if isinstance(result, ua.UaStatusCodeError):
-                        self._buffer.put(
-                            Reading(key=key, quality="bad", reason=ua.StatusCode(result.code).name)
-                        )
-                    else:
-                        del self._missing[key]
+        for node, keys in wanted.items():
+            self._keys[node] = list(dict.fromkeys([*self._keys.get(node, ()), *keys]))
+            self._unsampled.update(keys)
+        results = await self._request_size.send(self._monitor, list(wanted))
+        for keys, result in zip(wanted.values(), results, strict=True):
+            for key in keys:
+                if isinstance(result, ua.UaStatusCodeError):
+                    self._buffer.put(Reading(key=key, quality="bad", reason=ua.StatusCode(result.code).name))
+                else:
+                    del self._missing[key]
+
+    async def _monitor(self, nodes: Sequence[Any]) -> list[Any]:
+        results: list[Any] = await self._subscription.subscribe_data_change_many(
+            list(map(self._client.get_node, nodes)),
+            queuesize=QUEUE_SIZE,
+            sampling_interval=self._every_s * 1000,
+        )
+        return results
 
     def datachange_notification(self, node: Any, value: Any, data: Any) -> None:
         """Called by the library for each change."""

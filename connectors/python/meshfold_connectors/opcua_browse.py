@@ -1,19 +1,22 @@
 """Finds the variables below a node of an OPC UA server."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 from asyncua import ua
 from asyncua.ua.node_ids import NodeIds
 
 from meshfold_connectors.opcua_ids import NodeName
+from meshfold_connectors.opcua_limits import RequestSize
 from meshfold_core.errors import ConfigError
 
 __all__ = ("browse_variables",)
 
-#: Nodes that browsing visits, and nodes of one request.
+#: Nodes that browsing visits.
 BROWSED_MAX: Final = 20_000
-REQUEST_MAX: Final = 100
+#: Their children are requested together, before the number of nodes is checked.
+PARENTS_MAX: Final = 100
 #: The server's description of itself.
 _EXCLUDED: Final = (NodeIds.Server, NodeIds.TypesFolder, NodeIds.ViewsFolder)
 
@@ -26,9 +29,10 @@ async def browse_variables(client: Any, root: Any, namespaces: Sequence[str]) ->
     variables: dict[str, dict[Any, NodeName]] = {}
     waiting = [("", root)]
     visited = {root, *_EXCLUDED}
+    size = await RequestSize.read(client, NodeIds.Server_ServerCapabilities_OperationLimits_MaxNodesPerBrowse)
     while waiting:
-        parents, waiting = waiting[:REQUEST_MAX], waiting[REQUEST_MAX:]
-        results = await _children(client, [node for _, node in parents])
+        parents, waiting = waiting[:PARENTS_MAX], waiting[PARENTS_MAX:]
+        results = await size.send(partial(_children, client), [node for _, node in parents])
         for (prefix, _), children in zip(parents, results, strict=True):
             for child in filter(_is_data, children):
                 name = NodeName.of_reference(child.NodeId)
@@ -59,7 +63,7 @@ def _is_data(child: Any) -> bool:
 
 
 async def _children(client: Any, nodes: Sequence[Any]) -> list[list[Any]]:
-    """Return the references of each node. A request that exceeds a limit of the server is split."""
+    """Return the references of each node."""
     request = ua.BrowseParameters()
     request.View.Timestamp = ua.get_win_epoch()
     request.NodesToBrowse = [
@@ -73,13 +77,7 @@ async def _children(client: Any, nodes: Sequence[Any]) -> list[list[Any]]:
         )
         for node in nodes
     ]
-    try:
-        results = await client.uaclient.browse(request)
-    except ua.UaStatusCodeError:
-        if len(nodes) == 1:
-            raise
-        middle = len(nodes) // 2
-        return await _children(client, nodes[:middle]) + await _children(client, nodes[middle:])
+    results = await client.uaclient.browse(request)
     children = [await _all_pages(client, result) for result in results]
     for index, result in enumerate(results):
         if result.StatusCode.name == "BadNoContinuationPoints":

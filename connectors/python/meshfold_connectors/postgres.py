@@ -25,7 +25,7 @@ from meshfold_connectors.postgres_offset import (
     StoredOffset,
 )
 from meshfold_connectors.postgres_results import FLAG_COLUMN, StoredRow, changes, signed
-from meshfold_connectors.postgres_table import Table, column_type, quoted
+from meshfold_connectors.postgres_table import Table, column_names_of, column_type, quoted
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.history.layout import Layout
@@ -62,7 +62,8 @@ class Postgres:
     The sink stores its offset in the table `meshfold_offsets`, in the same transaction as the rows. The
     columns are `time`, `device`, `key`, `event_id`, and either `value` or the fields of a record. The sink
     creates the table if necessary, adds columns for new fields, and widens integer columns. If you create the
-    table yourself, it needs a unique index on `(time, event_id)`.
+    table yourself, it needs a unique index on `(time, event_id)`, and `time` must be a `timestamptz` with
+    microseconds. A field with the name of a system column, such as `xmin`, is written as `xmin_`.
 
     A rewind of the sink updates the rows that differ from their events, which fills the columns of new
     fields. It leaves them alone if the database allows the sink no `UPDATE` of the table.
@@ -91,6 +92,7 @@ class Postgres:
     :param table: `TABLE` or `SCHEMA.TABLE`
     :param password: the password of the user in the URL
     :param tls: the certificates for TLS. None connects without TLS
+    :param insecure: whether the login may be sent to another machine without TLS
     :param refill: whether to backfill when the last written row has disappeared, for example after only this
         table was restored. The sink then writes every event that the route still retains and the table lacks.
         Disable it if recent rows are deleted on purpose
@@ -99,7 +101,7 @@ class Postgres:
     :raises ConfigError: if an argument is invalid
     """
 
-    connection_settings = ("url", "password", "tls")
+    connection_settings = ("url", "password", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "postgresql://example@NAME/example"}
 
     def __init__(
@@ -109,6 +111,7 @@ class Postgres:
         table: str,
         password: Secret | None = None,
         tls: Tls | None = None,
+        insecure: bool = False,
         refill: bool = True,
         provisional: bool = True,
     ) -> None:
@@ -120,6 +123,7 @@ class Postgres:
                 fix="write postgresql://USER@HOST/DATABASE",
                 item="url",
             )
+        endpoint.require_encryption(password, insecure=insecure)
         *schema, name = table.split(".", 1)
         self._table = ".".join(map(quoted, (*schema, name)))
         self._offsets = ".".join(map(quoted, (*schema, OFFSETS)))
@@ -142,12 +146,14 @@ class Postgres:
         self._id = layout.free_name("event_id")
         self._owner = self._table, setup.name, setup.route.address
         columns = {layout.time: "timestamptz", layout.device: "text", layout.key: "text", self._id: "text"}
-        columns |= {name: column_type(shape, layout.root) for name, shape in layout.fields.items()}
+        names = self._field_columns = column_names_of(layout.fields)
+        columns |= {names[name]: column_type(shape, layout.root) for name, shape in layout.fields.items()}
         self._row_key = f"{quoted(layout.time)}, {quoted(self._id)}"
         self._result_columns = layout.free_name("result_id"), layout.free_name("provisional")
         self._mark_columns = {mark: layout.free_name(mark) for mark in MARKS}
         self._connection = await self._connect(setup)
         await Table(self._offsets).migrate(self._connection, OFFSET_COLUMNS, "into_table, sink, route")
+        await self._definition.require_exact_times(self._connection, layout.time)
         existing = await self._definition.column_names(self._connection)
         taken = await self._definition.names_without_times(self._connection)
         self._bound_columns = {
@@ -244,6 +250,8 @@ class Postgres:
             target_session_attrs="any",
             krbsrvname="postgres",
             gsslib="gssapi",
+            # A pooler such as PgBouncer gives each transaction any connection, which lacks named statements.
+            statement_cache_size=0,
             server_settings={"application_name": setup.client},
         )
 
@@ -516,6 +524,7 @@ class Postgres:
         for name, values in () if layout.schema.kind == "json" else list(columns.items()):
             if layout.schema.kind != "float" or not math.isfinite(sum(filter(None, values))):
                 columns[name] = [_plain(value) for value in values]
+        columns = {self._field_columns[name]: values for name, values in columns.items()}
         times_ns = [event.time for event in events]
         times = {time_ns: _time_of(time_ns) for time_ns in set(times_ns)}
         columns[layout.time] = [times[time_ns] for time_ns in times_ns]

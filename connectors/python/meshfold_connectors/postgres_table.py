@@ -1,6 +1,8 @@
 """Compares a PostgreSQL table with the columns of a route, and migrates it if no data can be lost."""
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import asyncpg
@@ -8,7 +10,7 @@ import asyncpg
 from meshfold_core.errors import ConfigError
 from meshfold_core.history.layout import choices
 
-__all__ = ("Table", "column_type", "quoted")
+__all__ = ("Table", "column_names_of", "column_type", "quoted")
 
 NAME_BYTES_MAX: Final = 63
 #: A migration locks its table, so one that takes longer is left to the operator.
@@ -21,6 +23,9 @@ _TYPES: Final = {
     "string": "text",
     "bytes": "bytea",
 }
+#: Every table has these.
+_SYSTEM_COLUMNS: Final = ("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid")
+_TRIAL_TIME: Final = datetime(2001, 2, 3, 4, 5, 6, 789_123, UTC)
 _INTEGER_BITS: Final = {"smallint": 16, "integer": 32, "bigint": 64}
 #: The values of `pg_type.typcategory` that accept each type. Text and JSON columns accept all types.
 _CATEGORIES: Final = {
@@ -94,6 +99,24 @@ class Table:
         columns = await connection.fetch(_COLUMNS, self._name)
         return {column["name"] for column in columns if column["is_generated"] or column["category"] != "D"}
 
+    async def require_exact_times(self, connection: Any, name: str) -> None:
+        """Raise `ConfigError` unless a row can be found again by the time that was written to a column."""
+        for column in await connection.fetch(_COLUMNS, self._name):
+            if column["name"] != name:
+                continue
+            kind = column["type"]
+            with contextlib.suppress(asyncpg.DataError, asyncpg.SyntaxOrAccessError):
+                query = f"SELECT $1::text::{kind} = $2 AND $1::text::{kind} = $1::text::timestamptz"
+                if await connection.fetchval(query, _TRIAL_TIME.isoformat(), _TRIAL_TIME):
+                    return
+            has_no_zone = kind.endswith("without time zone")
+            using = f"{quoted(name)} AT TIME ZONE 'UTC'" if has_no_zone else f"{quoted(name)}::timestamptz"
+            raise ConfigError(
+                f"the column {name} has the type {kind}, which changes the times that identify its rows",
+                fix=f"run: ALTER TABLE {self._name} ALTER {quoted(name)} TYPE timestamptz USING {using}",
+                item="table",
+            )
+
     def unwritten_column(self, name: str) -> ConfigError:
         """Return the error for a NOT NULL column that the route has no field for."""
         return ConfigError(
@@ -154,6 +177,15 @@ def quoted(name: str) -> str:
             item="table",
         )
     return '"' + name.replace('"', '""') + '"'
+
+
+def column_names_of(fields: Collection[str]) -> dict[str, str]:
+    """Return the column of each field. The name of a system column gets underscores at its end."""
+    names = {name: name for name in fields}
+    for name in names.keys() & _SYSTEM_COLUMNS:
+        while names[name] in fields:
+            names[name] += "_"
+    return names
 
 
 def column_type(shape: dict[str, Any], root: dict[str, Any]) -> str:

@@ -19,6 +19,8 @@ __all__ = ("READ_MAX", "ReadingBuffer")
 READ_MAX: Final = 4096
 #: Readings of this size do not wait for more.
 READ_BYTES: Final = 4 * 1024 * 1024
+#: The seconds for which a gap waits for readings.
+GAP_WAIT_S: Final = 1.0
 #: Readings that wait, and their size. Further ones are dropped, and show as a gap.
 WAITING_MAX: Final = 65_536
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -64,8 +66,11 @@ class ReadingBuffer:
             self._wake()
 
     def record_gap(self, reason: str) -> None:
-        """Report a gap together with the next readings."""
+        """Report a gap together with the next readings, or alone if none follow soon."""
+        is_news = not self._gap
         self._gap = reason
+        if is_news:
+            self._wake()
 
     def fail(self, error: BaseException) -> None:
         """Have `take` raise an error once the buffered readings are consumed."""
@@ -91,8 +96,11 @@ class ReadingBuffer:
         while not self._waiting:
             if self._error is not None:
                 raise self._error
-            await self._changed.wait()
             self._changed.clear()
+            if not self._gap:
+                await self._changed.wait()
+            elif not await wait_for_event(self._changed, GAP_WAIT_S):
+                break
         with self._lock:
             items = [self._waiting.popleft() for _ in range(min(len(self._waiting), READ_MAX))]
             self._size_bytes -= sum(size_bytes for _, size_bytes in items)

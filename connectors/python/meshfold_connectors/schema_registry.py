@@ -72,7 +72,7 @@ class SchemaRegistry:
     :raises ConfigError: if an argument is invalid
     """
 
-    def __init__(self, url: str, password: Secret | None, tls: Tls | None) -> None:
+    def __init__(self, url: str, password: Secret | None, tls: Tls | None, *, insecure: bool) -> None:
         try:
             endpoint = Endpoint.parse(url, {"http": 80, "https": 443}, tls, secure="https")
         except ConfigError as error:
@@ -83,7 +83,9 @@ class SchemaRegistry:
                 "a login at the registry needs USER@ in its URL and schema_registry_password", item=_SETTING
             )
         self._url = url_of(endpoint).rstrip("/")
-        self._client = HttpClient(endpoint, HttpLogin(password=password), {"Accept": "application/json"})
+        self._client = HttpClient(
+            endpoint, HttpLogin(password=password, insecure=insecure), {"Accept": "application/json"}
+        )
         self.reaches = self._client.reaches
         self._schemas = BoundedDict[int, AvroSchema](SCHEMAS_MAX)
         self._unusable = BoundedDict[int, _Unusable](UNUSABLE_MAX)

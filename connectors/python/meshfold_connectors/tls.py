@@ -3,8 +3,10 @@
 Certificates are read again for each connection, so a renewed certificate takes effect without a restart.
 """
 
+import re
 import ssl
 from dataclasses import dataclass
+from typing import Any
 
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
 from meshfold_core.errors import ConfigError
@@ -25,16 +27,21 @@ class Tls:
     :param ca: the certificate authorities to trust. None uses the system's trust store
     :param cert: this side's certificate
     :param key: the private key for `cert`, without a passphrase
+    :param server_name: the name that the server's certificate has, if the URL has another, such as an address
+        or a tunnel. It is also sent in the handshake (SNI). Kafka and OPC UA do not support it
     :raises ConfigError: if `key` is given without `cert`
     """
 
     ca: PathSetting | None = None
     cert: PathSetting | None = None
     key: PathSetting | None = None
+    server_name: str | None = None
 
     def __post_init__(self) -> None:
         if self.key is not None and self.cert is None:
             raise ConfigError("a key needs its certificate", fix="pass cert=, too", item="tls")
+        if self.server_name is not None and not re.fullmatch(r"[\w:][-\w.:]{0,252}", self.server_name):
+            raise ConfigError(f"{self.server_name!r:.100} is not the name of a server", item="tls")
 
     def file_names(self) -> tuple[str | None, str | None, str | None]:
         """Return the names of `ca`, `cert` and `key` for a library that is about to read them.
@@ -56,4 +63,20 @@ class Tls:
         context = ssl.create_default_context(cafile=ca)
         if cert is not None:
             context.load_cert_chain(cert, key, password="")
+        if self.server_name is not None:
+            _use_name(context, self.server_name)
         return context
+
+
+def _use_name(context: ssl.SSLContext, name: str) -> None:
+    """Replace the host name that a library passes, because most have no setting for it."""
+    wrap_socket = context.wrap_socket
+    wrap_bio = context.wrap_bio
+
+    def named_socket(sock: Any, **options: Any) -> ssl.SSLSocket:
+        return wrap_socket(sock, **options | {"server_hostname": name})
+
+    def named_bio(incoming: Any, outgoing: Any, *_: object, **options: Any) -> ssl.SSLObject:
+        return wrap_bio(incoming, outgoing, **options | {"server_hostname": name})
+
+    vars(context).update(wrap_socket=named_socket, wrap_bio=named_bio)

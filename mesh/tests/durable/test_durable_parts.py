@@ -291,6 +291,9 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
     assert "sync_interval 120s" in detail and all(
         word in fix for word in ("--replicas 3", "to always", "strict")
     )
+    assert "--replicas" not in assess_store({"cluster": "leaf", "server_name": "leaf"}, store)[1]
+    detail, fix = assess_store({"cluster": "c"}, StoreState(StoreSummary(routes=2, losses=0)))
+    assert "nothing is stored" in detail and "survive" not in detail and "needs 3" in fix
     assert "NATS servers" in assess_store({}, StoreState(TransportTimeout("no leader")))[1]
     replicated = structs.replace(summary, replicas=3)
     strong = StoreState(replicated).with_config({"sync_always": True, "strict": True})

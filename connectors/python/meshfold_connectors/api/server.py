@@ -81,6 +81,8 @@ class HttpApi:
         self.reaches = [Reach("listen", listen), *([] if pages is None else [Reach("files", str(pages))])]
         if tls is not None and tls.cert is None:
             raise ConfigError("a server needs cert and key", item="tls")
+        if tls is not None and tls.server_name is not None:
+            raise ConfigError("only a client can have a server_name", item="tls")
         if public and not is_loopback(self._host):
             fix = "remove `public`, and give the clients a token"
             raise ConfigError(f"anyone who can reach {listen} could read the events", fix=fix, item="public")

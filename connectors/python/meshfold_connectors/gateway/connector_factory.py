@@ -4,6 +4,7 @@ Each setting is converted according to the type annotation of the connector's pa
 type `Secret` can reference a secret. Secrets are read when the connector connects, never here.
 """
 
+import dataclasses
 import functools
 import inspect
 import operator
@@ -153,9 +154,11 @@ def _arguments(
             )
         if kinds[name] == "tls":
             files = convert(given, dict[str, str], where)
-            for key in files.keys() - {"ca", "cert", "key"}:
-                raise unknown("setting", f"{name}.{key}", [f"{name}.{own}" for own in ("ca", "cert", "key")])
-            return Tls(**{key: folder / _printable(where, text) for key, text in files.items()})
+            known = [field.name for field in dataclasses.fields(Tls)]
+            for key in files.keys() - known:
+                raise unknown("setting", f"{name}.{key}", [f"{name}.{own}" for own in known])
+            paths = {key: folder / _printable(where, text) for key, text in files.items()}
+            return Tls(paths.get("ca"), paths.get("cert"), paths.get("key"), files.get("server_name"))
         members = members_of(hints.get(name, Any))
         if kinds[name] == "path" and isinstance(given, str):
             allowed = path_of(_printable(where, given))

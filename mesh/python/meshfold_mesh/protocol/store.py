@@ -1,6 +1,6 @@
 """The messages about durable routes that nodes and voters exchange."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Final, Literal, cast
 
 import msgspec
@@ -81,6 +81,7 @@ __all__ = (
     "TrimResponse",
     "WantedRetention",
     "Writer",
+    "is_clustered",
     "list_routes",
 )
 
@@ -736,3 +737,9 @@ DURABLE_WRITER_ADDED: Final = Call(
     changes_mesh=False,
     access=Access(Voter()),
 )
+
+
+def is_clustered(server: Mapping[str, object]) -> bool:
+    """Return whether a server with this `INFO` is in a cluster. A single leaf names one after itself."""
+    cluster = server.get("cluster")
+    return bool(cluster) and (cluster != server.get("server_name") or bool(server.get("connect_urls")))

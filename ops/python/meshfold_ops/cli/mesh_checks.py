@@ -14,6 +14,7 @@ from meshfold_mesh.base.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_t
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.protocol.route_rows import RowsQuery
+from meshfold_mesh.protocol.store import is_clustered
 from meshfold_ops.cli.check import CheckResult, check
 from meshfold_ops.cli.store_check import StoreState, assess_store, inspect_store
 from meshfold_ops.lookup.problems import mesh_problems
@@ -97,7 +98,7 @@ def server_check(state: MeshState) -> CheckResult:
         f"nats-server {said.get('version')} {said.get('server_name')},"
         f" max payload {state.max_payload_bytes} bytes"
     )
-    if said.get("cluster"):
+    if is_clustered(said):
         detail += f", cluster {said['cluster']}"
     return check(
         "broker",

@@ -11,6 +11,7 @@ from meshfold_core.errors import MeshfoldError, StoreUnavailable, TransportTimeo
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.node import Node
+from meshfold_mesh.protocol.store import STREAM_REPLICAS, is_clustered
 from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.transport import NatsTransport
@@ -82,8 +83,10 @@ async def _server_config(context: Context) -> _ServerConfig | None:
         await transport.close()
 
 
-def _assess_replicas(stream: StreamSummary, *, is_clustered: bool) -> tuple[str, str]:
-    replicas = stream.replicas or (3 if is_clustered else 1)
+def _assess_replicas(stream: StreamSummary, *, has_cluster: bool) -> tuple[str, str]:
+    if (replicas := stream.replicas) is None:
+        fix = f"see `meshfold status`; a cluster needs {STREAM_REPLICAS} NATS servers with JetStream"
+        return "there is no stream yet, so nothing is stored", fix if has_cluster else ""
     if offline := stream.offline:
         # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.
         which = "that is missing" if any(" " in name for name in offline) else ", ".join(offline)
@@ -101,7 +104,7 @@ def _assess_replicas(stream: StreamSummary, *, is_clustered: bool) -> tuple[str,
             f"replicas {replicas}: storing stops while a server is down,"
             " and a lost disk is refilled from outboxes"
         ),
-        f"nats stream edit {stream.stream} --replicas 3" if is_clustered else "",
+        f"nats stream edit {stream.stream} --replicas 3" if has_cluster else "",
     )
 
 
@@ -118,9 +121,10 @@ def assess_store(server: Mapping[str, object], state: StoreState) -> tuple[str, 
         ) else ""
     config = state.config or _ServerConfig()
     fixes = list[str]()
-    parts = [f"{store.routes} durable routes and task states survive a crash of the server"]
+    fate = "survive a crash of the server" if store.stream else "are declared"
+    parts = [f"{store.routes} durable routes and task states {fate}"]
     for alias, stream in {DEFAULT_STREAM: store, **store.other_streams}.items():
-        text, fix = _assess_replicas(stream, is_clustered=bool(server.get("cluster")))
+        text, fix = _assess_replicas(stream, has_cluster=is_clustered(server))
         parts.append(f"stream {alias}: {text}" if store.other_streams else text)
         fixes += [fix] if fix and fix not in fixes else []
     if config.sync_always:

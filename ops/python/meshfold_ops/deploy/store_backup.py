@@ -17,7 +17,7 @@ from meshfold_core.errors import ConfigError, StoreUnavailable, TransportTimeout
 from meshfold_core.ports.transport import Message
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import AuthorityFolder
-from meshfold_mesh.protocol.store import STREAM_REPLICAS
+from meshfold_mesh.protocol.store import STREAM_REPLICAS, is_clustered
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.transport import NatsTransport
@@ -232,7 +232,7 @@ async def restore_store(context: Context, file: IO[bytes], aliases: Collection[s
     :raises OSError: if the file cannot be read
     """
     async with _connected(context) as client:
-        replicas = STREAM_REPLICAS if client.transport.server.get("cluster") else 1
+        replicas = STREAM_REPLICAS if is_clustered(client.transport.server) else 1
         uploaded: dict[str, dict[str, Any]] = {}
         skipped: dict[str, str] = {}
         total = 0

@@ -27,6 +27,7 @@ from meshfold_mesh.transport.patient_timer import PatientTimer
 from meshfold_security.stamps import first_stamp
 
 __all__ = (
+    "NOT_CLUSTERED",
     "NO_CONSUMER",
     "NO_MESSAGE",
     "NO_PLACEMENT",
@@ -46,6 +47,7 @@ NO_STREAM: Final = 10059
 NO_PLACEMENT: Final = 10005
 TOO_MANY_CONSUMERS: Final = 10026
 SUBJECTS_OVERLAP: Final = 10065
+NOT_CLUSTERED: Final = 10074
 OTHER_STREAM: Final = 10060
 RUN_MAX: Final = 2**64 - 1
 

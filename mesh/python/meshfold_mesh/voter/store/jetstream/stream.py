@@ -25,7 +25,9 @@ from meshfold_mesh.durable.client.entry_reader import HEARTBEAT_S, WINDOWED_HEAR
 from meshfold_mesh.durable.client.jetstream import (
     NO_CONSUMER,
     NO_MESSAGE,
+    NO_PLACEMENT,
     NO_STREAM,
+    NOT_CLUSTERED,
     SUBJECTS_OVERLAP,
     TOO_MANY_CONSUMERS,
     JetStream,
@@ -33,7 +35,13 @@ from meshfold_mesh.durable.client.jetstream import (
 )
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import PULL_UNUSED_S, STREAM_REPLICAS, PullEntries, StreamOffset
+from meshfold_mesh.protocol.store import (
+    PULL_UNUSED_S,
+    STREAM_REPLICAS,
+    PullEntries,
+    StreamOffset,
+    is_clustered,
+)
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 
 __all__ = ("StoreStream", "StoredMessage", "StreamInfo")
@@ -203,7 +211,7 @@ class StoreStream:
     @property
     def is_clustered(self) -> bool:
         """Whether the server is part of a cluster."""
-        return bool(self._connection.transport.server.get("cluster"))
+        return is_clustered(self._connection.transport.server)
 
     @property
     def _subjects(self) -> list[str]:
@@ -290,26 +298,41 @@ class StoreStream:
                 because="unsure",
             )
         name = f"MF_{os.urandom(4).hex().upper()}"
-        config = {
+        config: dict[str, object] = {
             "name": name,
             "description": self.problem(f"durable routes of the mesh {self._me.context.mesh}"),
             "subjects": self._subjects,
             "storage": "file",
             "discard": "new",
-            "num_replicas": STREAM_REPLICAS if self.is_clustered else 1,
+            "num_replicas": STREAM_REPLICAS if self._connection.transport.server.get("cluster") else 1,
+            "max_consumers": STREAM_CONSUMERS_MAX,
         }
-        try:
-            await self._call(
-                f"STREAM.CREATE.{name}", _ApiResponse, **config, max_consumers=STREAM_CONSUMERS_MAX
-            )
-        except StoreUnavailable as error:
-            if error.fields.get("err_code") == SUBJECTS_OVERLAP and self.is_clustered:
-                self._create_at = self._loop.time() + ORPHAN_CHECK_S
-            if error.fields.get("err_code") != TOO_MANY_CONSUMERS:
-                raise
+        while True:
+            try:
+                await self._call(f"STREAM.CREATE.{name}", _ApiResponse, **config)
+            except StoreUnavailable as error:
+                self._adapt(config, error)
+            else:
+                return name
+
+    def _adapt(self, config: dict[str, object], error: StoreUnavailable) -> None:
+        """Change the settings of a new stream to what the server allows, or raise an error."""
+        code = error.fields.get("err_code")
+        if code == TOO_MANY_CONSUMERS and config.pop("max_consumers", None):
             # The account has a lower limit, which then applies.
-            await self._call(f"STREAM.CREATE.{name}", _ApiResponse, **config)
-        return name
+            return
+        if code == NOT_CLUSTERED and config["num_replicas"] != 1:
+            config["num_replicas"] = 1
+            return
+        if code == SUBJECTS_OVERLAP and self.is_clustered:
+            self._create_at = self._loop.time() + ORPHAN_CHECK_S
+        if code == NO_PLACEMENT and error.fields.get("because") != "full":
+            # Fewer replicas would stay for ever, although the third server may only be starting.
+            fix = (
+                f"run {STREAM_REPLICAS} NATS servers with JetStream in the cluster, or one without a cluster"
+            )
+            raise StoreUnavailable(error.what, fix=fix, **error.fields) from None
+        raise error
 
     async def step_down(self, name: str, successor: str) -> None:
         """Ask the leader of the stream to transfer its leadership to another server."""
