@@ -307,13 +307,16 @@ class KafkaSource:
         await self._cluster.call(self._begin, self._consumer, client, setup)
 
     def _begin(self, consumer: Any, client: dict[str, Any], setup: Setup) -> None:
-        self._admin = AdminClient(client)
         for topic in self._topics:
             # Its error says why no broker responds.
             self._cluster.partitions(consumer, topic)
+        cluster = consumer.list_topics(self._topics[0], timeout=TIMEOUT_S)
+        # The library asks only a controller for ids, and some servers with Kafka's protocol name none.
+        if cluster.controller_id in cluster.brokers:
+            self._admin = AdminClient(client)
         self._ids = self._topic_ids()
         self._replaced = [
-            topic for topic in self._topics if setup.is_replaced(f"the topic {topic}", self._ids[topic])
+            topic for topic, own in self._ids.items() if setup.is_replaced(f"the topic {topic}", own)
         ]
         for topic in self._replaced:
             self._offsets.pop(topic, None)
@@ -321,6 +324,8 @@ class KafkaSource:
 
     def _topic_ids(self) -> dict[str, str]:
         """Only its id distinguishes a topic from an earlier one with the same name (KIP-516)."""
+        if self._admin is None:
+            return {}
         described = self._admin.describe_topics(TopicCollection(self._topics), request_timeout=TIMEOUT_S)
         self._admin.poll(0)
         return {topic: str(future.result().topic_id) for topic, future in described.items()}
