@@ -248,7 +248,7 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
     for book in books:
         book._decisions.clear()
     ended_ms = time.time_ns() // 10**6 + 1
-    for module in ("mesh.voter.store.owners", "security.grant_store"):
+    for module in ("mesh.voter.store.ledger.owners", "security.grant_store"):
         monkeypatch.setattr(f"meshfold_{module}.SKEW_MS", ended_ms - owning.not_after_ms)
     await eventually(lambda: time.time_ns() // 10**6 > ended_ms)
     await contractor.send_junk()
