@@ -20,6 +20,30 @@ pub(crate) fn batch_times(py: Python<'_>, meta: &[u8]) -> PyResult<(i64, i64, i6
     Ok((first.unwrap_or(last), last, min, max))
 }
 
+/// Return at most `count` sorted intervals that contain all event times. They are divided at the largest gaps between
+/// these, and only at gaps above `gap_ns`.
+#[pyfunction]
+pub(crate) fn batch_intervals(
+    py: Python<'_>,
+    meta: &[u8],
+    gap_ns: u64,
+    count: usize,
+) -> PyResult<Vec<(i64, i64)>> {
+    let mut times = Vec::new();
+    scan::each(meta, |row| times.push(row.time)).map_err(|_| invalid(py))?;
+    times.sort_unstable();
+    let gap_before = |at: &usize| times[*at].abs_diff(times[at - 1]);
+    let mut cuts: Vec<_> = (1..times.len())
+        .filter(|at| gap_before(at) > gap_ns)
+        .collect();
+    cuts.sort_unstable_by_key(|at| (std::cmp::Reverse(gap_before(at)), *at));
+    cuts.truncate(count.saturating_sub(1));
+    cuts.extend([0, times.len()]);
+    cuts.sort_unstable();
+    let interval = |cut: &[usize]| (times[cut[0]], times[cut[1] - 1]);
+    Ok(cuts.windows(2).map(interval).collect())
+}
+
 /// Return the lowest and the highest of the event times from `since_ns` on, and whether they ascend. None without any.
 #[pyfunction]
 pub(crate) fn batch_order(
@@ -63,6 +87,25 @@ pub(crate) fn batch_keys<'a>(
     Ok((keys, indices))
 }
 
+/// The conditions of `filter_batch`: `since`, `until` and `key`.
+#[derive(FromPyObject)]
+pub(crate) struct Selection(Option<i128>, Option<i128>, Option<String>);
+
+impl Selection {
+    fn has(&self, row: &scan::Row<'_>) -> bool {
+        let Self(since, until, key) = self;
+        let times = since.unwrap_or(i128::MIN)..until.unwrap_or(i128::MAX);
+        times.contains(&row.time.into())
+            && (key.is_none() || key.as_deref() == meshfold_core::key::split(row.key.as_deref()).1)
+    }
+
+    /// Return whether a metadata section is valid, and has no selected event.
+    pub(crate) fn omits(&self, meta: &[u8]) -> bool {
+        let mut is_selected = false;
+        scan::each(meta, |row| is_selected = is_selected || self.has(&row)).is_ok() && !is_selected
+    }
+}
+
 /// Return the indices of the events with a time in [`since`, `until`) and with `key`, on any device. None is no condition.
 #[pyfunction]
 pub(crate) fn filter_batch(
@@ -70,16 +113,12 @@ pub(crate) fn filter_batch(
     meta: &[u8],
     since: Option<i128>,
     until: Option<i128>,
-    key: Option<&str>,
+    key: Option<String>,
 ) -> PyResult<Vec<usize>> {
-    let times = since.unwrap_or(i128::MIN)..until.unwrap_or(i128::MAX);
+    let selection = Selection(since, until, key);
     let mut indices = Vec::new();
     scan::each(meta, |row| {
-        if times.contains(&row.time.into())
-            && (key.is_none() || key == meshfold_core::key::split(row.key.as_deref()).1)
-        {
-            indices.push(row.index);
-        }
+        indices.extend(selection.has(&row).then_some(row.index));
     })
     .map_err(|_| invalid(py))?;
     Ok(indices)

@@ -17,6 +17,7 @@ mod edges;
 mod envelope;
 mod errors;
 mod event;
+mod event_columns;
 mod event_lists;
 mod event_time;
 mod failures;
@@ -54,6 +55,7 @@ mod sealing;
 mod spans;
 mod spare;
 mod stamps;
+mod stored_frames;
 mod stores;
 mod tasks;
 mod templates;
@@ -75,7 +77,9 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};
     #[pymodule_export]
-    use crate::batch_scan::{batch_keys, batch_order, batch_times, filter_batch, sampled_in_batch};
+    use crate::batch_scan::{
+        batch_intervals, batch_keys, batch_order, batch_times, filter_batch, sampled_in_batch,
+    };
     #[pymodule_export]
     use crate::buffer::{PayloadDraft, PayloadView};
     #[pymodule_export]
@@ -96,6 +100,8 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::event::Event;
+    #[pymodule_export]
+    use crate::event_columns::{envelope_columns, joined_payloads, widest_event};
     #[pymodule_export]
     use crate::event_lists::{
         batch_events, clear_recomputed, expression_keys, guard_batch, join_batches, mark_unproven,
@@ -195,6 +201,8 @@ mod meshfold_native {
         trace_start, trace_stop, trace_take,
     };
     #[pymodule_export]
+    use crate::stored_frames::{OpenedFrames, WriterKeys, link_to, verify_frame};
+    #[pymodule_export]
     use crate::stores::{EventLogBase, KeyspaceBase, derive_all, pack_event, restore};
     #[pymodule_export]
     use crate::templates::settle_template;
@@ -215,6 +223,10 @@ mod meshfold_native {
     /// See `meshfold_core::event`.
     #[pymodule_export]
     const NAMELESS: &[u8] = &meshfold_core::event::NAMELESS;
+    #[pymodule_export]
+    const JOINED_AHEAD_NS: i64 = crate::stored_frames::JOINED_AHEAD_NS;
+    #[pymodule_export]
+    const JOINED_FRAMES_MAX: usize = crate::stored_frames::JOINED_FRAMES_MAX;
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
     #[pymodule_export]

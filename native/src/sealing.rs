@@ -1,6 +1,6 @@
 //! Encrypts and signs frames, and decrypts their sections. The keys stay in Rust memory.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use meshfold_security as inner;
 use meshfold_security::{FrameError, HEADER_BYTES, Limits, TAG_BYTES};
@@ -40,14 +40,14 @@ impl SigningKey {
 
 /// An Ed25519 public key.
 #[pyclass(frozen, module = "meshfold_native")]
-pub(crate) struct VerifyingKey(inner::VerifyingKey);
+pub(crate) struct VerifyingKey(pub(crate) Arc<inner::VerifyingKey>);
 
 #[pymethods]
 impl VerifyingKey {
     #[new]
     fn new(public: &[u8]) -> PyResult<Self> {
         let key = inner::VerifyingKey::new(public);
-        key.map(Self)
+        key.map(|key| Self(Arc::new(key)))
             .ok_or_else(|| unfit("a public key must have 32 bytes"))
     }
 
@@ -59,13 +59,13 @@ impl VerifyingKey {
 
 /// A key that encrypts and decrypts sections with one cipher suite.
 #[pyclass(frozen, module = "meshfold_native")]
-pub(crate) struct SectionKey(inner::SectionKey);
+pub(crate) struct SectionKey(pub(crate) Arc<inner::SectionKey>);
 
 #[pymethods]
 impl SectionKey {
     #[new]
     fn new(suite: u8, key: &[u8]) -> PyResult<Self> {
-        section_key(suite, key).map(Self)
+        section_key(suite, key).map(|key| Self(Arc::new(key)))
     }
 
     /// Encrypt a section with a counter as its nonce. Return the ciphertext with its tag.

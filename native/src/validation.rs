@@ -96,9 +96,14 @@ pub(crate) fn invalid_payloads(r: &RouteBase, section: &Bound<'_, PyBytes>) -> P
     Ok(validator.invalid)
 }
 
-/// Return the invalid values among events of a route. The others keep a value that had to be decoded.
+/// Return the invalid values among events of a route. With `keeps_values`, the others keep a decoded value.
 #[pyfunction]
-pub(crate) fn invalid_events(r: &RouteBase, events: &Bound<'_, PyList>) -> PyResult<Invalid> {
+#[pyo3(signature = (r, events, keeps_values=true))]
+pub(crate) fn invalid_events(
+    r: &RouteBase,
+    events: &Bound<'_, PyList>,
+    keeps_values: bool,
+) -> PyResult<Invalid> {
     let py = events.py();
     let mut validator = Validator::new(py, r)?;
     for (index, event) in events.iter().enumerate() {
@@ -106,7 +111,12 @@ pub(crate) fn invalid_events(r: &RouteBase, events: &Bound<'_, PyList>) -> PyRes
         if let Some(bytes) = &event.inner.payload
             && !validator.accepts(bytes)
         {
-            validator.record(py, index, bytes.len(), event.value(py))?;
+            let decoded = if keeps_values {
+                event.value(py)
+            } else {
+                crate::codec::decode(py, r, bytes)
+            };
+            validator.record(py, index, bytes.len(), decoded)?;
         }
     }
     Ok(validator.invalid)

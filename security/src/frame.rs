@@ -14,8 +14,8 @@ pub const HEADER_BYTES: usize = 96;
 /// Length of the signature, which comes after the sections.
 pub const SIGNATURE_BYTES: usize = 64;
 const DOMAIN: &[u8] = b"MF1 sig\0";
-const ENC: u8 = 1;
-const SIG: u8 = 8;
+pub(crate) const ENC: u8 = 1;
+pub(crate) const SIG: u8 = 8;
 
 /// When to start a new generation of subkeys: after this many frames, bytes, or milliseconds by the frames' timestamps.
 #[derive(Clone, Copy, Debug)]
@@ -287,13 +287,27 @@ impl fmt::Debug for RouteSeal {
 
 /// Return the bytes that are signed. They contain the digest of the payload instead of the payload. So the signature is
 /// valid for both forms of a frame.
-fn signed_bytes(digest: &[u8; 32], header: &[u8], meta: &[u8], payload: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(DOMAIN.len() + 64 + HEADER_BYTES + meta.len());
-    for part in [DOMAIN, digest, header, meta] {
-        out.extend_from_slice(part);
-    }
-    if !payload.is_empty() {
-        out.extend_from_slice(&sha256(payload));
-    }
-    out
+pub(crate) fn signed_bytes(
+    digest: &[u8; 32],
+    header: &[u8],
+    meta: &[u8],
+    payload: &[u8],
+) -> Vec<u8> {
+    let hashed = (!payload.is_empty()).then(|| sha256(payload));
+    signed_digest(
+        digest,
+        header,
+        meta,
+        hashed.as_ref().map_or(&[], |hashed| hashed),
+    )
+}
+
+/// Like `signed_bytes`, given the digest of the payload.
+pub(crate) fn signed_digest(
+    digest: &[u8; 32],
+    header: &[u8],
+    meta: &[u8],
+    payload_digest: &[u8],
+) -> Vec<u8> {
+    [DOMAIN, digest, header, meta, payload_digest].concat()
 }

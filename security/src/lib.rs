@@ -12,6 +12,7 @@ mod label;
 mod noise;
 mod section;
 mod sign;
+pub mod stored;
 
 pub use frame::{Event, FrameError, HEADER_BYTES, Limits, RouteSeal, SIGNATURE_BYTES, Seat};
 pub use label::{Label, LabelRows};

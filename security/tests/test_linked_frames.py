@@ -3,11 +3,14 @@ and somebody who has only their key cannot add to it or change it.
 """
 
 from typing import Any
+from unittest.mock import patch
 
-from meshfold_security import Opened
+from meshfold_native import WriterKeys, link_to
+from meshfold_security import Header, Opened
+from meshfold_security.compress import unpack
 from meshfold_security.frame import SIGNATURE_BYTES
-from meshfold_security.linked_frames import WriterKeys, link_to, open_linked
 from meshfold_security.stored import stored_address
+from security.tests.entries import open_together, verified
 from security.tests.parties import SECRET, Mesh
 
 
@@ -37,11 +40,13 @@ class Backlog:
         return self.mesh.hub.opener.open_stored(SECRET, frame, sender, "sealed", payloads=payloads)
 
     def keys(self, *, payloads: bool = True) -> WriterKeys:
-        return self.mesh.hub.opener.keys_of_writer(SECRET, self.alone(self.first, payloads=payloads))
+        return self.mesh.hub.opener.keys_of_writer(
+            SECRET, Header.parse(self.first), self.mesh.edge.identity, payloads=payloads
+        )
 
     def open(self, frames: list[bytes]) -> list[bytes]:
         keys = self.keys()
-        return [(frame.payload or b"")[:1] for frame in open_linked((keys, frame) for frame in frames)]
+        return [(payload or b"")[:1] for *_, payload in open_together((keys, frame) for frame in frames)[0]]
 
 
 def test_a_run_has_what_its_frames_have_alone() -> None:
@@ -49,8 +54,9 @@ def test_a_run_has_what_its_frames_have_alone() -> None:
     for payloads in (True, False):
         keys = backlog.keys(payloads=payloads)
         alone = [backlog.alone(frame, payloads=payloads) for frame in backlog.frames]
-        assert open_linked((keys, frame) for frame in backlog.frames) == alone
-        assert (alone[0].meta, keys.verifications) == (b"the metadata", 1)
+        contents, opened = open_together((keys, frame) for frame in backlog.frames)
+        assert contents == [(frame.header, frame.meta, frame.payload) for frame in alone]
+        assert (alone[0].meta, opened.signatures, opened.stop) == (b"the metadata", 1, "end")
 
 
 def test_a_forged_frame_is_returned_neither_at_the_end_nor_in_the_middle() -> None:
@@ -67,10 +73,25 @@ def test_each_chain_has_its_own_signature_checked_and_a_bad_one_spares_earlier_f
     keys, other_keys = one.keys(), other.keys()
     first, second, _, fourth = ((keys, frame) for frame in one.frames)
     between = other_keys, other.frames[0]
-    assert len(open_linked([first, between, second, fourth])) == 4
-    assert (keys.verifications, other_keys.verifications) == (2, 1)
-    assert len(open_linked([first, (other_keys, unsigned(between[1])), second])) == 1
-    assert (keys.has_failed, other_keys.has_failed) == (False, True)
+    contents, opened = open_together([first, between, second, fourth])
+    assert (len(contents), opened.signatures, opened.suspect) == (4, 3, None)
+    contents, opened = open_together([first, (other_keys, unsigned(between[1])), second])
+    assert (len(contents), opened.stop) == (1, "forged")
+    assert opened.suspect is not None
+    assert opened.suspect.keys is other_keys
+
+
+def test_a_run_ends_before_a_frame_that_needs_other_keys() -> None:
+    one, other = Backlog(), Backlog()
+    keys = one.keys()
+    contents, opened = open_together([(keys, one.frames[0]), (keys, other.frames[0]), (keys, one.frames[1])])
+    assert (len(contents), opened.stop) == (1, "key")
+
+
+def test_a_run_ends_before_plaintext() -> None:
+    backlog = Backlog()
+    plain = linked(backlog.mesh, backlog.frames[0], range(3, 4), secrecy="none")
+    assert backlog.open([backlog.frames[0], *plain]) == [b"2"]
 
 
 def test_a_run_ends_at_any_changed_byte() -> None:
@@ -82,7 +103,12 @@ def test_a_run_ends_at_any_changed_byte() -> None:
         assert backlog.open([frames[0], bytes(changed), *frames[2:]]) in ([], [b"2"]), place
 
 
-def test_a_run_ends_when_its_frames_have_inflated_to_a_megabyte() -> None:
+def test_a_frame_is_inflated_only_when_it_is_taken() -> None:
     backlog = Backlog()
     frames = linked(backlog.mesh, backlog.first, range(2, 12), payload=bytes(400_000), compress=True)
-    assert len(backlog.open(frames)) == 3
+    with patch("meshfold_security.open.unpack", wraps=unpack) as inflate:
+        keys = backlog.keys()
+    opened, _ = verified((keys, frame) for frame in frames)
+    assert (opened.stop, inflate.call_count) == ("end", 0)
+    assert (opened.first() or ())[2] == bytes(400_000)
+    assert inflate.call_count == 1

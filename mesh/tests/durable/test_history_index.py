@@ -3,7 +3,7 @@
 import random
 from collections.abc import Awaitable, Iterable
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import msgspec
 import pytest
@@ -16,13 +16,15 @@ from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.mesh import Reply
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.durable import ranges
-from meshfold_mesh.durable.client.stream_message import StreamMessage
+from meshfold_mesh.durable.client.entry_readers import EntryReaders
 from meshfold_mesh.durable.history import index
-from meshfold_mesh.durable.summary import BlockSummary, key_hash
+from meshfold_mesh.durable.reading.latest_table import LatestValue
+from meshfold_mesh.durable.summary import INTERVALS_MAX, BlockSummary, key_hash
 from meshfold_mesh.durable.writing import block_builder, indexer
 
 FLEET = mf.route("{plant}/machines/notes", bytes, retention="1h")
 NOTES = FLEET.of("plant")
+HOUR_NS = 3600 * 10**9
 RULES = """
 [roles.writer]
 publishes = ["plant/>"]
@@ -227,14 +229,17 @@ async def test_a_false_summary_hides_no_event_of_another_writer(
 async def test_a_block_that_the_broker_withholds_is_a_gap(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def withhold(plan: index.ScanPlan, entry: StreamMessage) -> bool:
-        return False
+    read_ranges = EntryReaders.ranges
+
+    def withhold(*given: Any, **options: Any) -> Any:
+        is_for_entries = "accepts" in options
+        return read_ranges(*given, accepts=(lambda _: False) if is_for_entries else None)
 
     plant, lab = await simulated_mesh.start("plant", "lab")
     for time in range(3):
         await store(plant, time, ["alarm"])
     await simulated_mesh.advance(2)
-    monkeypatch.setattr(index.ScanPlan, "accepts", withhold)
+    monkeypatch.setattr(EntryReaders, "ranges", withhold)
     for time in range(3):
         past = await lab.history(NOTES, since=time, until=time + 1)
         assert [(gap.reason, gap.events) for gap in past.gaps] == [("lost", 1)]
@@ -281,3 +286,83 @@ async def test_the_work_for_a_summary_is_linear_in_its_size(
     monkeypatch.setattr("meshfold_mesh.durable.latest_order.EventRank.is_older_than", compare)
     assert (await lab.latest(NOTES))["a"].time == 1
     assert 0 < compare.call_count <= 300
+
+
+async def test_an_old_event_adds_only_its_own_block_to_a_query(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    plant, lab = await mesh.start("plant", "lab")
+    bridge = plant.bridge.share(NOTES)
+    for hour in range(1, 21):
+        times = [hour * HOUR_NS] * 139 + [hour]
+        plant.bridge.graph.publish_many(NOTES, [random.randbytes(1000) for _ in times], times=times)
+        await bridge.reached("broker")
+    await mesh.advance(2)
+    past, size_bytes = await fetched(mesh, lab.history(NOTES, since=2 * HOUR_NS, until=3 * HOUR_NS))
+    assert (len(past), past.gaps) == (139, ())
+    assert size_bytes < 500_000
+    assert [event.time for event in await lab.history(NOTES, until=HOUR_NS)] == list(range(1, 21))
+
+
+@given(st.lists(st.lists(st.integers(-HOUR_NS, HOUR_NS), min_size=1, max_size=40), min_size=1, max_size=20))
+def test_the_intervals_of_a_summary_contain_all_times(batches: list[list[int]]) -> None:
+    builder = block_builder.BlockBuilder(BlockSummary("", ""))
+    with mf.Graph() as graph:
+        tap = graph.links.tap(NOTES, capacity=64)
+        for times in batches:
+            graph.publish_many(NOTES, [b""] * len(times), times=times)
+            builder._add_times(tap.drain(len(times), 10**6).meta, min(times), max(times))
+    intervals = builder.without_keys().intervals
+    assert len(intervals) <= INTERVALS_MAX
+    assert not intervals or all(ranges.overlaps(intervals, time, time) for times in batches for time in times)
+
+
+@pytest.mark.usefixtures("small_blocks")
+async def test_a_query_opens_only_the_summaries_that_its_node_lacks(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    plant, lab = await mesh.start("plant", "lab")
+    for time in range(30):
+        await store(plant, time, ["a"])
+    await mesh.advance(5)
+    for _ in range(2):
+        assert len(await lab.history(NOTES, since=7, until=8)) == 1
+    for time in (7, 31):
+        await store(plant, time, ["a"])
+    await mesh.advance(5)
+    with patch.object(index.RouteIndex, "_open", autospec=True, side_effect=index.RouteIndex._open) as opened:
+        past = await lab.history(NOTES, since=7, until=8)
+    assert (len(past), past.gaps) == (2, ())
+    assert 2 <= opened.call_count <= 4
+
+
+@pytest.mark.usefixtures("small_blocks")
+async def test_a_query_does_not_scan_between_the_runs_of_a_writer(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold_mesh.voter.store.catalog.usage.EXTENTS_MAX", 2)
+    monkeypatch.setattr(indexer, "BLOCK_BYTES_MAX", 10**6)
+    mesh = simulated_mesh
+    plant, lab = await mesh.start("plant", "lab")
+    for time in range(6):
+        await store(plant, time, ["a"], 50_000)
+        await mesh.advance(10)
+        plant = await mesh.restart("plant")
+    await store(plant, 10, ["a"])
+    create = EntryReaders._create_consumer
+    with patch.object(EntryReaders, "_create_consumer", autospec=True, side_effect=create) as consumers:
+        past = await lab.history(NOTES, since=10)
+    assert (len(past), past.gaps) == (1, ())
+    assert consumers.call_count == 2, "one for the summaries, and one for the current run"
+
+
+async def test_the_latest_value_of_one_key_keeps_no_others(simulated_mesh: SimulatedMesh) -> None:
+    stock = mf.route("plant/machines/notes", bytes, latest=True)
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    keys = [f"item-{number}" for number in range(1000)]
+    await plant.publish_many(stock, [random.randbytes(100) for _ in keys], keys=keys, until="broker")
+    await simulated_mesh.advance(30)
+    await plant.publish_many(stock, [b"new"] * 2, keys=keys[7:9], until="broker")
+    everything = await lab.latest(stock)
+    with patch.object(LatestValue, "batch", autospec=True, side_effect=LatestValue.batch) as kept:
+        for key in ("item-3", "item-7"):
+            assert ids((await lab.latest(stock, key=key)).values()) == [everything[key].id]
+    assert kept.call_count == 2

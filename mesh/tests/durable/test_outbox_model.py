@@ -22,8 +22,8 @@ from meshfold_mesh.durable.entry import pack
 from meshfold_mesh.durable.writing.sender import OutboxSender
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareResponse, Retention
+from meshfold_native import link_to
 from meshfold_security.frame import HEADER_BYTES, SCHEMA_ID
-from meshfold_security.linked_frames import link_to
 from meshfold_security.outbox_keys import OutboxKeys
 from meshfold_security.reseal import DraftKeyring
 from meshfold_security.stamps import Stamp

@@ -14,9 +14,9 @@ from mesh.tests.support.store_faults import disk_of
 from meshfold.testing import SimulatedMesh, simulate
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.read_ahead import ReadAhead
 from meshfold_native import batch_events
-from meshfold_security.linked_frames import WriterKeys
 
 READINGS = mf.route("{meter}/power/readings", bytes, retention="7d")
 METERS = ("m-0", "m-1", "m-2")
@@ -33,7 +33,7 @@ async def write_backlog(mesh: SimulatedMesh) -> None:
         assert node is not None
         for _ in range(count):
             value = random.choices([b"small", bytes(3000), random.randbytes(20_000)], [20, 2, 1])[0]
-            await node.publish(READINGS.of(name), value)
+            await node.publish(READINGS.of(name), value, key=f"key {random.randrange(3)}")
             await asyncio.sleep(random.choice([0, 0.01]))
 
     for _ in range(25):
@@ -103,6 +103,10 @@ async def read_all(office: mf.Node, *, join: bool, progress: bool) -> tuple[list
     return read, offset, rejections
 
 
+def opens_alone() -> Any:
+    return patch.object(StoredFrameOpener, "open", autospec=True, side_effect=StoredFrameOpener.open)
+
+
 async def reads_the_same(mesh: SimulatedMesh) -> int:
     """Return the frames that were opened ahead."""
     office = await mesh.start("office")
@@ -110,9 +114,9 @@ async def reads_the_same(mesh: SimulatedMesh) -> int:
     damage(mesh)
     progress = mesh.random.random() < 0.7
     in_office = office._lifecycle.reply
-    with patch.object(ReadAhead, "record"):
+    with patch.object(ReadAhead, "record"), opens_alone() as all_frames:
         alone = await in_office(read_all(office, join=False, progress=progress))
-    with patch.object(WriterKeys, "_decrypt", autospec=True, side_effect=WriterKeys._decrypt) as decrypt:
+    with opens_alone() as other_frames:
         assert await in_office(read_all(office, join=False, progress=progress)) == alone
     read, offset, rejections = await in_office(read_all(office, join=True, progress=progress))
     assert (read, rejections) == (alone[0], alone[2])
@@ -121,7 +125,15 @@ async def reads_the_same(mesh: SimulatedMesh) -> int:
         alone[1].passed,
         alone[1].missed,
     )
-    return decrypt.call_count
+    key = mesh.random.choice([None, "key 0", "key 1"])
+    with patch.object(ReadAhead, "record"):
+        expected = await office.history(READINGS, key=key)
+    history = await office.history(READINGS, key=key)
+    assert [(event.id, event.payload) for event in history.in_storage_order] == [
+        (event.id, event.payload) for event in expected.in_storage_order
+    ]
+    assert history.gaps == expected.gaps
+    return all_frames.call_count - other_frames.call_count
 
 
 @pytest.mark.soak_variants

@@ -19,9 +19,9 @@ from meshfold_mesh.sites.messages import MESSAGES, STATEMENT, Bundle, ChannelOff
 from meshfold_native import check_labels, report_gaps
 from meshfold_security import Identity
 from meshfold_security.derived_keys import EnrolKey
-from meshfold_security.linked_frames import open_linked
 from meshfold_security.tunnel import LinkKey, check_statement, read_application
 from meshfold_security.voucher import Voucher
+from security.tests.entries import open_together
 from security.tests.make_vectors import Case
 from security.tests.parties import Mesh
 from security.tests.second_decoder import Refused
@@ -43,9 +43,9 @@ def our_entry(case: Case) -> Case:
     for previous, frame in itertools.pairwise([b"", *unpack(bytes.fromhex(case["input"]))]):
         opened = reader.opener.open_stored(address, frame, sender, "sealed", payloads=True)
         envelope, meta = EntryHeader.unwrap(opened.meta)
-        keys = reader.opener.keys_of_writer(address, opened)
-        together = open_linked((keys, own) for own in (previous, frame) if own)
-        is_linked = (len(together), keys.verifications) == (2, 1)
+        keys = reader.opener.keys_of_writer(address, opened.header, sender, payloads=True)
+        together, result = open_together((keys, own) for own in (previous, frame) if own)
+        is_linked = (len(together), result.signatures) == (2, 1)
         frames.append(
             frame_fields(opened.header, envelope, meta=meta, payload=opened.payload, is_linked=is_linked)
         )

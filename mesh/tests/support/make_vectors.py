@@ -17,11 +17,10 @@ from meshfold_mesh.sites import messages
 from meshfold_mesh.sites.connection.packets import PACKET, Acknowledgement, Packet, Ping, Segment
 from meshfold_mesh.sites.connection.stream import OutboundStream
 from meshfold_mesh.sites.rules import Budget
-from meshfold_native import Gap, Report, end_report
+from meshfold_native import Gap, Report, end_report, link_to
 from meshfold_security import Header, KeyTree
 from meshfold_security.derived_keys import EnrolKey
 from meshfold_security.issuer import Issuer
-from meshfold_security.linked_frames import link_to
 from meshfold_security.stored import stored_address
 from meshfold_security.tunnel import Card, LinkKey, Tunnel, write_application
 from meshfold_security.voucher import Voucher, sign_membership

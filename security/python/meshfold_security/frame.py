@@ -59,7 +59,7 @@ class Flags:
     ZSTD_PAYLOAD: Final = 4
     SIG: Final = 8
     LAST: Final = 16
-    #: set only on stored frames; see `linked_frames.py`
+    #: set only on stored frames; see security/src/stored.rs
     LINKED: Final = 32
     ALL: Final = 63
 

@@ -17,7 +17,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.ports.access import AccessDecider, Decision, Reason
 from meshfold_core.ports.clock import Clock
-from meshfold_native import SectionKey
+from meshfold_native import SectionKey, WriterKeys, verify_frame
 from meshfold_security.capacity import MESH_MEMBERS_MAX, MESH_ROUTES_MAX
 from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.compress import unpack
@@ -31,14 +31,13 @@ from meshfold_security.incarnations import IncarnationRegistry
 from meshfold_security.key_tree import unwrap
 from meshfold_security.keyring import Keyring
 from meshfold_security.keys import NodeKeys, verify, verifying_key
-from meshfold_security.linked_frames import COMMON, LINK_BYTES, WriterKeys
 from meshfold_security.opened import Opened
 from meshfold_security.policy_tracker import PolicyTracker
 from meshfold_security.prediction import FIXED, PREDICTED_BYTES_MAX, Prediction
 from meshfold_security.replay import ReplayGuard
 from meshfold_security.seal import SIG_DOMAIN, box_info, section_aad, signed_bytes, subkey
 from meshfold_security.stamps import stamp_ms
-from meshfold_security.stored import PROGRESS_KINDS, PROGRESS_SCHEMA, stored_address
+from meshfold_security.stored import stored_address
 
 __all__ = ("RESTARTED", "OpenedControl", "Opener")
 
@@ -237,61 +236,54 @@ class Opener(ForkGuarded):
         :raises FrameRejected: with the reason of the first check that failed
         :raises KeyMissing: if the frame is authentic, and this node has no key for it
         """
-        header, sealed = self.verify_stored(address, frame, sender, secrecy, form)
-        wanted = form if payloads else "m"
-        key_of = key_of or self._keyring.recorded_key
-        return Opened(
-            header,
-            sender,
-            *self._sections(wanted, stored_address(address), header, frame, sender, sealed, key_of),
-        )
+        header = self.verify_stored(address, frame, sender, secrecy, form)
+        keys = self.keys_of_writer(address, header, sender, payloads=payloads and form == "d", key_of=key_of)
+        return Opened(header, sender, *keys.decrypt(frame))
 
     def own_metadata(self, address: Address, frame: bytes, header: Header, me: Identity) -> bytes:
         """Decrypt the metadata of a stored frame that has never left this node.
 
         The signature is not verified. It raises the errors of `open_stored`.
         """
-        meta = frame[HEADER_BYTES : HEADER_BYTES + header.meta_len]
-        key_of = self._keyring.recorded_key
-        return self._sections("m", stored_address(address), header, frame, me, (meta, b""), key_of)[0]
+        return self.keys_of_writer(address, header, me, payloads=False).decrypt(frame)[0]
 
-    def keys_of_writer(self, address: Address, opened: Opened) -> WriterKeys:
-        """Return what `open_linked` needs for frames like an encrypted one that `open_stored` has opened.
+    def keys_of_writer(
+        self,
+        address: Address,
+        header: Header,
+        sender: Identity,
+        *,
+        payloads: bool,
+        key_of: _KeyOf | None = None,
+    ) -> WriterKeys:
+        """Return the keys of an authentic stored frame, with which `OpenedFrames` also opens the next ones.
 
-        :raises KeyMissing: if this node no longer has its keys
+        :raises KeyMissing: if this node does not have them
         """
-        header, sender, _, payload, _ = opened
         bound = stored_address(address)
-        key_of = self._keyring.recorded_key
-        return WriterKeys(
-            header,
-            COMMON.unpack_from(header.encode()),
-            sender,
-            verifying_key(sender.node_pub),
-            SIG_DOMAIN + b"\0" + bound.digest,
-            self._section_key("m", bound, header, sender, key_of)[:2],
-            None if payload is None else self._section_key("d", bound, header, sender, key_of)[:2],
-        )
+
+        def bound_key(key_class: str) -> tuple[SectionKey, bytes] | None:
+            if not header.flags & Flags.ENC:
+                return None
+            cipher, associated, slot = self._section_key(
+                key_class, bound, header, sender, key_of or self._keyring.recorded_key
+            )
+            self._ciphers[slot] = cipher
+            return cipher, associated
+
+        signer = bound.digest, sender.tag, verifying_key(sender.node_pub)
+        meta_key = bound_key("m")
+        payload_key = bound_key("d") if payloads and header.payload_len else None
+        return WriterKeys(header.encode(), signer, meta_key, payload_key, payloads, unpack)
 
     def verify_stored(
         self, address: Address, frame: bytes, sender: Identity, secrecy: str, form: Literal["d", "m"] = "d"
-    ) -> tuple[Header, tuple[bytes, bytes]]:
-        """Run the checks of `open_stored` that need no key. Return the header and the ciphertexts."""
+    ) -> Header:
+        """Run the checks of `open_stored` that need no key."""
         header = Header.parse(frame)
-        bound = stored_address(address)
-        if header.kind not in (FrameKind.EVENT, FrameKind.CHUNK):
-            raise FrameRejected("kind", header.kind.name)
-        self._check_flags(header, secrecy == "none", False)
-        if (header.address_tag, header.sender_tag) != (bound.tag, sender.tag):
-            raise FrameRejected("route", "not a stored frame of this route and sender")
-        if header.schema_id == PROGRESS_SCHEMA:
-            if header.n_events or not 0 < header.first_seq <= PROGRESS_KINDS:
-                raise FrameRejected("limit", "a progress report with sequence numbers")
-        elif not 0 < header.first_seq < header.first_seq + header.n_events < 2**63:
-            raise FrameRejected("limit", "the frame has no events, or impossible sequence numbers")
-        meta, rest, signature = self._split(header, form, frame)
-        self._check_signature(bound, sender, form, frame, meta, rest, signature)
-        return header, (meta, rest)
+        signer = stored_address(address).digest, sender.tag, verifying_key(sender.node_pub)
+        verify_frame(frame, signer, secrecy == "none", form == "m")
+        return header
 
     def _whole(
         self,
@@ -363,12 +355,11 @@ class Opener(ForkGuarded):
         frame: bytes,
         sender: Identity,
         sealed: tuple[bytes, bytes],
-        key_of: _KeyOf,
     ) -> tuple[bytes, bytes | None]:
         """Decrypt and decompress both sections. The payload is None in the metadata-only form."""
 
         def decrypt(key_class: str, section: bytes, counter: int) -> bytes:
-            cipher, bound, slot = self._section_key(key_class, address, header, sender, key_of)
+            cipher, bound, slot = self._section_key(key_class, address, header, sender, self._keyring.key_at)
             opened = cipher.open(counter, section, b"MF1" + key_class.encode() + frame[:HEADER_BYTES] + bound)
             if opened is None:
                 raise FrameRejected("tag", f"the section {key_class} cannot be decrypted")
@@ -380,8 +371,6 @@ class Opener(ForkGuarded):
             meta = decrypt("m", meta, header.frame_ctr)
             if form == "d" and rest:
                 rest = decrypt("d", rest, header.frame_ctr + 1)
-        if header.flags & Flags.LINKED:
-            meta = meta[LINK_BYTES:]
         if header.flags & Flags.ZSTD_META:
             meta = unpack(meta)
         if form != "d":
@@ -408,9 +397,7 @@ class Opener(ForkGuarded):
             raise KeyMissing(
                 f"the next key epoch of {address.short} has not been announced here yet", because="epoch"
             )
-        meta, payload = self._sections(
-            form, address, header, frame, sender, (meta, rest), self._keyring.key_at
-        )
+        meta, payload = self._sections(form, address, header, frame, sender, (meta, rest))
         if decision.limits:
             events = header.n_events if header.kind is FrameKind.EVENT or header.flags & Flags.LAST else 0
             now_ns = self._clock.now()[1]

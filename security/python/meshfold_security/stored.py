@@ -8,7 +8,6 @@ from meshfold_core.model.address import Address
 from meshfold_security.capacity import MESH_ROUTES_MAX
 
 __all__ = (
-    "PROGRESS_KINDS",
     "PROGRESS_SCHEMA",
     "chunk_address",
     "stored_address",
@@ -18,8 +17,6 @@ __all__ = (
 DOMAIN: Final = b"MF1 stored"
 #: The schema id of progress reports, which are the only stored frames without events.
 PROGRESS_SCHEMA: Final = b"progress"
-#: The first sequence number of such a frame is its kind, from 1 up to this.
-PROGRESS_KINDS: Final = 10
 ADDRESSES_CACHED: Final = MESH_ROUTES_MAX
 
 

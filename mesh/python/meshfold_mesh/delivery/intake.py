@@ -106,11 +106,15 @@ class Intake:
         return ValidatedEvents(events[batch.seen :], reasons)
 
     def select(self, batch: Batch, indices: Sequence[int]) -> ValidatedEvents:
-        """Return the events at some ascending indices. It raises the errors of `payloads`."""
+        """Return the events at some ascending indices. It raises the errors of `payloads`.
+
+        They keep no decoded values, which a table does not need, and which take more memory than the events.
+        """
         payload, omitted = self._convert(batch)
         events = self._events(batch, payload, (), indices)
         reasons = {batch.first_seq + index: reason for index, reason in omitted}
-        reasons |= {events[index].seq: reason for index, reason in invalid_events(self.route, events)}
+        invalid = invalid_events(self.route, events, keeps_values=False)
+        reasons |= {events[index].seq: reason for index, reason in invalid}
         if reasons:
             self._refusals.reject_values(batch.sender, batch.route.text)
         return ValidatedEvents(events, reasons)

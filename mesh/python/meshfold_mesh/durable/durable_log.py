@@ -36,6 +36,7 @@ from meshfold_mesh.durable.entry import (
     Sealable,
     fill_entries,
 )
+from meshfold_mesh.durable.known_summaries import KnownSummaries
 from meshfold_mesh.durable.offset import PassedCount, ReaderOffset
 from meshfold_mesh.durable.reading.broker_batches import BrokerBatches
 from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
@@ -117,6 +118,7 @@ class DurableLog:
             scope=scope,
         )
         self.supersessions = self.readers.supersessions
+        self.summaries = KnownSummaries()
         #: The last entries that `append` has stored.
         self.last_entries = LastEntries(self.jetstream, voters)
         self.opener = StoredFrameOpener(
@@ -147,6 +149,11 @@ class DurableLog:
     def uses_shreddable_route(self) -> bool:
         """Whether this node has written or read a shreddable route since it started."""
         return self._has_read_shreddable or self.sealer.has_sealed_shreddable
+
+    @property
+    def format_level(self) -> int:
+        """See `ThisNode.format_level`."""
+        return self._me.format_level
 
     @property
     def reachable(self) -> bool:

@@ -10,17 +10,27 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_core.record_codec import Codec
+from meshfold_core.record_codec import FIRST_LEVEL, EarlierShape, VersionedCodec
 from meshfold_mesh.durable.entry import ProducerId
 from meshfold_mesh.protocol.call import Count
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_security.stamps import NO_STAMP, Stamp
 
-__all__ = ("BLOCK_BYTES_MIN", "HASH_BYTES", "SUMMARY", "BlockEvents", "BlockSummary", "key_hash")
+__all__ = (
+    "BLOCK_BYTES_MIN",
+    "HASH_BYTES",
+    "INTERVALS_MAX",
+    "SUMMARY",
+    "BlockEvents",
+    "BlockSummary",
+    "key_hash",
+)
 
 #: The size of a writer's first blocks. A smaller route is scanned without its index.
 BLOCK_BYTES_MIN: Final = 128 * 1024
 HASH_BYTES: Final = 8
+#: The time intervals of a summary.
+INTERVALS_MAX: Final = 16
 
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
@@ -54,9 +64,7 @@ class BlockEvents(msgspec.Struct, array_like=True):
         )
 
 
-class BlockSummary(msgspec.Struct, array_like=True):
-    """Describes all entries that its writer has stored of a route, from `first_seq` to `last_seq`."""
-
+class _SummaryOfLevel3(msgspec.Struct, array_like=True):
     stream: str
     #: the generation in which the broker has acknowledged all `events`; empty if it may lack some
     generation: str
@@ -75,4 +83,14 @@ class BlockSummary(msgspec.Struct, array_like=True):
     gaps_ns: tuple[Int64, Int64] | None = None
 
 
-SUMMARY: Final = Codec("log.summary", BlockSummary)
+class BlockSummary(_SummaryOfLevel3):
+    """Describes all entries that its writer has stored of a route, from `first_seq` to `last_seq`."""
+
+    #: Inclusive bounds that contain all event times, so that an old event does not make the block match every
+    #: time since then. Empty if they are just `min_ns` and `max_ns`.
+    intervals: Annotated[list[tuple[Int64, Int64]], msgspec.Meta(max_length=INTERVALS_MAX)] = []
+
+
+SUMMARY: Final = VersionedCodec(
+    "log.summary", BlockSummary, since=5, earlier=[EarlierShape(FIRST_LEVEL, _SummaryOfLevel3)]
+)

@@ -1,7 +1,7 @@
 """What has arrived from a JetStream consumer, or from several that are merged in the stream's order."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, cast
 
 from meshfold_core.concurrency.tasks import all_of
@@ -69,9 +69,10 @@ class ConsumerBuffer:
         """Return the buffers that receive messages, by the token of their inbox, given that of the query."""
         return {inbox: self}
 
-    def record_taken(self, message: StreamMessage) -> None:
-        """Record that the reader has taken a message from the queue."""
-        self.size_bytes -= len(message.data) + len(message.subject)
+    def record_taken(self, messages: Iterable[StreamMessage]) -> None:
+        """Record that the reader has taken messages from the queue."""
+        for message in messages:
+            self.size_bytes -= len(message.data) + len(message.subject)
         if self.puller is not None:
             self.puller.resume()
 
@@ -196,9 +197,10 @@ class MergedBuffer(ConsumerBuffer):
             self.last = message.stream_offset
         self._notify()
 
-    def record_taken(self, message: StreamMessage) -> None:
+    def record_taken(self, messages: Iterable[StreamMessage]) -> None:
         """See `ConsumerBuffer.record_taken`."""
-        self._origins.popleft().record_taken(message)
+        for message in messages:
+            self._origins.popleft().record_taken([message])
 
     async def close(self) -> None:
         """See `ConsumerBuffer.close`."""

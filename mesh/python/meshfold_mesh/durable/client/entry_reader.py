@@ -19,8 +19,8 @@ import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from itertools import islice
-from typing import Final, NamedTuple
+from itertools import islice, takewhile
+from typing import Any, Final, NamedTuple, cast
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.problems import Problems
@@ -65,6 +65,8 @@ COLLECT_S: Final = 0.1
 UNHEARD_S: Final = 2.5
 #: Seconds after which a temporary consumer is replaced. See `FollowResponse.is_temporary`.
 TEMPORARY_S: Final = 30.0
+
+_IS_MESSAGE: Final = StreamMessage.__instancecheck__
 
 
 class Lag(NamedTuple):
@@ -165,15 +167,13 @@ class EntryReader:
         return [item for item in queue if isinstance(item, StreamMessage)]
 
     def upcoming(self) -> Iterator[StreamMessage]:
-        """Yield the messages that `poll` would return next without doing anything else.
+        """Return the messages that `poll` would return next without doing anything else.
 
         Do not take any messages while iterating.
         """
         consumer = self._consumer
-        for item in () if consumer is None or consumer.needs_successor else consumer.queue:
-            if not isinstance(item, StreamMessage):
-                return
-            yield item
+        queue = () if consumer is None or consumer.needs_successor else consumer.queue
+        return cast("Iterator[StreamMessage]", takewhile(_IS_MESSAGE, queue))
 
     @property
     def first(self) -> StreamMessage | None:
@@ -183,23 +183,23 @@ class EntryReader:
             return None
         return item if isinstance(item := consumer.queue[0], StreamMessage) else None
 
-    def take(self) -> StreamMessage:
-        """Return the first of `upcoming`."""
+    def take(self, count: int) -> list[StreamMessage]:
+        """Return the first messages of `upcoming`, which must have this many, and at least one."""
         consumer = self._consumer
         assert consumer is not None
-        message = consumer.queue.popleft()
-        assert isinstance(message, StreamMessage)
-        self._after = message.stream_offset
-        self.caught_up = not message.left
-        self._last = message
+        messages: list[Any] = [consumer.queue.popleft() for _ in range(count)]
+        self._last = last = messages[-1]
+        self._after = last.stream_offset
+        self.caught_up = not last.left
         if len(self._subjects) < FLEET_SUBJECTS:
-            self._subjects.add(message.subject)
-        consumer.record_taken(message)
-        return message
+            self._subjects.update([message.subject for message in messages])
+        consumer.record_taken(messages)
+        return messages
 
     def take_upcoming(self, count: int) -> list[StreamMessage]:
         """Take at most this many of `upcoming`."""
-        return [self.take() for _ in list(islice(self.upcoming(), count))]
+        count = len(list(islice(self.upcoming(), count)))
+        return self.take(count) if count else []
 
     @property
     def heard_at(self) -> float:
@@ -375,7 +375,7 @@ class EntryReader:
             return None
         item = consumer.queue[0]
         if isinstance(item, StreamMessage):
-            return self.take()
+            return self.take(1)[0]
         consumer.queue.popleft()
         if item is None:
             self.caught_up = not consumer.queue

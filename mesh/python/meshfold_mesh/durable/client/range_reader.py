@@ -1,7 +1,7 @@
 """`RangeReader`: reads ranges of the stream, with one JetStream consumer for each."""
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from msgspec import structs
 
@@ -24,6 +24,7 @@ class RangeReader(EntryReader):
     :param follow: creates a consumer that delivers to this token of the node's inbox, from a number on
     :param release: deletes the pull consumer of a token in the background
     :param ranges: sorted and disjoint
+    :param accepts: `poll` skips the messages for which it returns False
     """
 
     def __init__(
@@ -49,8 +50,9 @@ class RangeReader(EntryReader):
         self._left: int | None = None
         #: That bound applies only from this message on. See `FollowResponse.end_seq`.
         self._end_seq = 0
-        #: `poll` skips the messages for which this returns False.
-        self._accepts = accepts or (lambda _: True)
+        self._accepts = accepts
+        #: The number of messages that it has taken, including skipped ones.
+        self.taken = 0
         self.caught_up = not ranges
 
     @property
@@ -66,6 +68,27 @@ class RangeReader(EntryReader):
             self._end_seq = following.end_seq
         return structs.replace(following, backlog=max(0, min(following.backlog, self.last_seq - first + 1)))
 
+    def upcoming(self) -> Iterator[StreamMessage]:
+        """See `EntryReader.upcoming`. Only `poll` skips a message, or takes the one that ends a range."""
+        for count, message in enumerate(super().upcoming(), 1):
+            first, last = self._ranges[0]
+            is_last = not message.left or (count >= (self._left or 0) and message.seq >= self._end_seq)
+            if is_last or not first <= message.seq < last or (self._accepts and not self._accepts(message)):
+                return
+            yield message
+
+    @property
+    def first(self) -> StreamMessage | None:
+        """See `EntryReader.first`."""
+        return next(self.upcoming(), None)
+
+    def take(self, count: int) -> list[StreamMessage]:
+        """See `EntryReader.take`."""
+        self.taken += count
+        if self._left:
+            self._left = max(0, self._left - count)
+        return super().take(count)
+
     async def poll(self) -> StreamMessage | None:
         """See `EntryReader.poll`."""
         ranges = self._ranges
@@ -73,8 +96,6 @@ class RangeReader(EntryReader):
             return None
         message = await super().poll()
         seq = 0 if message is None else message.seq
-        if message is not None and self._left:
-            self._left -= 1
         is_wanted = any(first <= seq <= last for first, last in ranges)
         if self.caught_up or (self._left == 0 and seq >= self._end_seq):
             await self.close()
@@ -83,7 +104,9 @@ class RangeReader(EntryReader):
                 ranges.popleft()
             self._left = None
         self.caught_up = not ranges
-        return message if message is not None and is_wanted and self._accepts(message) else None
+        if message is None or not is_wanted or (self._accepts and not self._accepts(message)):
+            return None
+        return message
 
     async def close(self) -> None:
         """See `EntryReader.close`."""

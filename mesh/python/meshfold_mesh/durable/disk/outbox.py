@@ -26,8 +26,8 @@ from meshfold_mesh.durable.entry import ENTRY_BYTES_MAX, pack, unpack
 from meshfold_mesh.durable.position import ProducerPosition
 from meshfold_mesh.protocol.purge import Tombstone
 from meshfold_mesh.protocol.store import DeclareResponse, Retention
+from meshfold_native import link_to
 from meshfold_security import Header
-from meshfold_security.linked_frames import link_to
 from meshfold_security.stamps import NO_STAMP, Stamp, last_stamp
 
 __all__ = ("BrokerReceipt", "Outbox", "load_rows", "longest_age_s")

@@ -18,8 +18,8 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.producer_keys import RunKey, run_key, source_key, tags_of
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.history.index import Block
 from meshfold_mesh.durable.history.reported_gaps import ReportedGaps
+from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.durable.ranges import union
 from meshfold_mesh.protocol.field_types import Int64

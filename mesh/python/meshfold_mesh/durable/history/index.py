@@ -10,8 +10,10 @@ import contextlib
 from bisect import insort
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
+
+from msgspec import structs
 
 from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.model.route import Route
@@ -19,38 +21,20 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import EntryHeader, unpack
+from meshfold_mesh.durable.known_summaries import INDEX_BYTES_MAX, Block
 from meshfold_mesh.durable.ranges import END, SeqRange, coalesce, difference, overlaps, union
-from meshfold_mesh.durable.summary import BLOCK_BYTES_MIN, SUMMARY, BlockSummary
+from meshfold_mesh.durable.summary import BLOCK_BYTES_MIN, SUMMARY
 from meshfold_mesh.protocol.store import IndexPart, RouteLayout, RouteState
 from meshfold_security import Header
 from meshfold_security.stored import summary_address
 
-__all__ = ("RANGES_MAX", "Block", "RouteIndex", "ScanPlan")
+__all__ = ("RANGES_MAX", "RouteIndex", "ScanPlan")
 
 #: The ranges of one query. Each needs a JetStream consumer, and leaves a gap in the reader's offset.
 RANGES_MAX: Final = 128
-#: The encoded summaries that one query holds, shared equally by the writers. It scans the other blocks.
-INDEX_BYTES_MAX: Final = 32 * 1024 * 1024
 
 #: The address of a route, and the tag of a writer.
 _Writer = tuple[str, bytes]
-
-
-@dataclass(slots=True, eq=False)
-class Block:
-    """A verified summary."""
-
-    route: Route[Any]
-    writer: bytes
-    summary: BlockSummary
-    #: the position of the summary itself, and when it was stored by the broker's clock
-    seq: int
-    stored_ns: int
-
-    @property
-    def range(self) -> SeqRange:
-        """The numbers of its entries."""
-        return self.summary.first_seq, self.summary.last_seq
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,12 +92,46 @@ class RouteIndex:
             return
         self._is_loaded = True
         covered = defaultdict[_Writer, list[SeqRange]](list)
-        for block in await self._fetch("summaries", (after_seq + 1, END), on_progress):
+        if after_seq:
+            blocks = await self._fetch("summaries", (after_seq + 1, END), on_progress)
+        else:
+            blocks = await self._all_blocks(on_progress)
+        for block in blocks:
             writer = block.route.address, block.writer
             # The first summary wins, so that a writer cannot retract events later.
             if not overlaps(covered[writer], *block.range):
                 insort(covered[writer], block.range)
-                self.blocks.append(block)
+                # The keys that this query loads would make the node's copy larger than it is counted.
+                is_whole = block.summary.keys is not None
+                self.blocks.append(
+                    block if is_whole else replace(block, summary=structs.replace(block.summary))
+                )
+
+    async def _all_blocks(self, on_progress: Callable[[], object]) -> list[Block]:
+        """Return the summaries that the node has kept, and fetch the newer ones."""
+        name = self.route.address, self.generation, self._log.opener.revision
+        blocks = [block for block in self._log.summaries.get(*name) if self._admit(block)]
+        if blocks:
+            # A broker that has lost the last one may have other entries under the numbers of any of them.
+            last = blocks.pop()
+            self._loaded_bytes[last.route.address, last.writer] -= last.size_bytes
+            newer = await self._fetch("summaries", (last.seq, END), on_progress)
+            is_intact = newer and (newer[0].seq, newer[0].stored_ns) == (last.seq, last.stored_ns)
+            blocks = blocks + newer if is_intact else []
+        if not blocks:
+            self._loaded_bytes.clear()
+            blocks = await self._fetch("summaries", (1, END), on_progress)
+        # The voters have yet to name the writers of later summaries, so some of those may have been left out.
+        self._log.summaries.put(*name, [block for block in blocks if block.seq <= self._counted_seq])
+        return blocks
+
+    def _admit(self, block: Block) -> bool:
+        """Return whether a block is still stored, and fits into its writer's share of the memory."""
+        writer = block.route.address, block.writer
+        if writer not in self._extents or block.summary.last_seq <= self.states[writer[0]].expired_seq:
+            return False
+        self._loaded_bytes[writer] += block.size_bytes
+        return self._loaded_bytes[writer] <= INDEX_BYTES_MAX // len(self._extents)
 
     async def load_keys(self, blocks: Iterable[Block], on_progress: Callable[[], object]) -> None:
         """Fetch the key lists that these blocks do not include. It raises the errors of `load`."""
@@ -158,14 +176,11 @@ class RouteIndex:
         )
         if opened is None:
             return None
-        self._loaded_bytes[writer] += len(opened.meta)
-        if self._loaded_bytes[writer] > INDEX_BYTES_MAX // len(self._extents):
-            return None
         summary = SUMMARY.decode_untrusted(EntryHeader.unwrap(opened.meta)[1])
         if summary.stream != self._stream or not 0 < summary.first_seq <= summary.last_seq < message.seq:
             return None
-        is_expired = summary.last_seq <= self.states[address].expired_seq
-        return None if is_expired else Block(route, tag, summary, message.seq, message.time_ns)
+        block = Block(route, tag, summary, message.seq, message.time_ns, len(opened.meta))
+        return block if self._admit(block) else None
 
     def plan(self, wanted: Sequence[Block], *, unindexed: bool = True) -> ScanPlan:
         """Return the plan that reads some of the blocks.
@@ -178,12 +193,22 @@ class RouteIndex:
         selected = _by_writer(wanted)
         ranges = [(self._counted_seq + 1, END)] if unindexed else []
         skipped: dict[_Writer, list[SeqRange]] = {}
+        # The extents of many runs are merged, and then include the summaries between those.
+        summaries = union(
+            (block.seq, block.seq) for block in self.blocks if block.seq > block.summary.last_seq
+        )
         for writer, extents in self._extents.items():
-            rest = difference(union(extents), covered.get(writer, ())) if unindexed else []
+            rest = (
+                difference(difference(union(extents), covered.get(writer, ())), summaries)
+                if unindexed
+                else []
+            )
             needed = coalesce(union([*rest, *selected.get(writer, ())]), RANGES_MAX)
             skipped[writer] = difference(covered.get(writer, ()), needed)
             ranges += needed
-        return ScanPlan(coalesce(union(ranges), RANGES_MAX), skipped)
+        ranges = coalesce(union(ranges), RANGES_MAX)
+        met = {writer: own for writer, own in skipped.items() if any(overlaps(ranges, *part) for part in own)}
+        return ScanPlan(ranges, met)
 
 
 def _by_writer(blocks: Iterable[Block]) -> dict[_Writer, list[SeqRange]]:

@@ -69,7 +69,8 @@ class LatestSearch:
         if len(compacted) < len(index.states):
             await LatestBlocks(self._scanner, self._selection, add_unless_compacted, self._ranks).read(index)
         for address, state in compacted.items():
-            for value in await self._scanner.latest_values(index.route.at(Address.parse(address)), state):
+            route = index.route.at(Address.parse(address))
+            for value in await self._scanner.latest_values(route, state, self._selection.key):
                 self._add(value)
 
     def _ranks(self) -> dict[KeyName, EventRank]:

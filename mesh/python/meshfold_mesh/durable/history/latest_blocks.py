@@ -4,9 +4,10 @@ from collections.abc import Callable, Iterator, Mapping
 
 from meshfold_mesh.base.producer_keys import RunKey, run_key
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
+from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
+from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.latest_order import EventRank, capped_hlc
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.ranges import END

@@ -74,7 +74,7 @@ class LocalQueries:
                 if left <= 0:
                     return LocalSummaries(page, has_more=True)
                 kept = summary if query.with_keys else structs.replace(summary, keys=None, parts=b"")
-                page.append(SUMMARY.encode(kept))
+                page.append(SUMMARY.encode(kept, self._me.format_level))
                 left -= len(page[-1])
         return LocalSummaries(page)
 

@@ -13,8 +13,9 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
-from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
+from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.scanner import Scanner
+from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.local_client import LocalClient
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.deduplicator import Deduplicator

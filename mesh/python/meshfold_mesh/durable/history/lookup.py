@@ -8,8 +8,8 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.producer_keys import RunKey, run_key
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.history.index import Block
 from meshfold_mesh.durable.history.scanner import Scanner
+from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.protocol.lineage import Missing

@@ -5,8 +5,9 @@ from operator import itemgetter
 
 from meshfold_core.model.address import Address
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
+from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.scanner import Scanner
+from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_native import filter_batch
 

@@ -3,6 +3,7 @@
 The results that are still provisional follow all other events.
 """
 
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -11,11 +12,12 @@ from meshfold_core.history.gap import Gap
 from meshfold_core.model.event import Event
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.cursor import Cursor
-from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
+from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.provisional import WithheldResults, provisional_results
 from meshfold_mesh.durable.history.rejected_frames import RejectedFrames
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
+from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.ranges import END
 from meshfold_mesh.durable.reading.broker_batches import ASK_S
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
@@ -28,6 +30,7 @@ PAGE_BYTES: Final = 32 * 1024 * 1024
 
 #: Gets the selected events of a batch, which may be none, and the progress of the query, from 0 to 1.
 TakeEvents = Callable[[list[Event[Any]], float], Awaitable[None]]
+_Events = list[Event[Any]]
 
 
 class HistoryReader:
@@ -101,7 +104,10 @@ class HistoryReader:
         cursor = self._cursor
         offset = cursor.seen.offset()
         settings = ReaderSettings(
-            gaps=True, on_unreadable=cursor.seen.record_unreadable, on_rejected=self._rejected.record
+            gaps=True,
+            selection=self._selection[:3],
+            on_unreadable=cursor.seen.record_unreadable,
+            on_rejected=self._rejected.record,
         )
         is_whole = True
         async with self._scanner.read(index, plan, offset, settings) as batches:
@@ -152,21 +158,30 @@ class HistoryReader:
             self._events_left -= len(events)
             self._page_bytes += sum(event.payload_size for event in events)
 
-    def _select(self, batch: Batch) -> tuple[list[Event[Any]], bool]:
-        """Return the selected events of a batch that fit into the page, and whether that is all of them."""
-        seen = self._cursor.seen
-        since, until, key, device = self._selection
-        events, unusable = self._scanner.decode(batch, filter_batch(batch.meta, since, until, key))
-        if device is not None:
+    def _decode(self, batch: Batch, indices: list[int]) -> tuple[_Events, _Events, _Events]:
+        """Return the selected events with a usable value, the others, and the final ones among the first."""
+        events, unusable = self._scanner.decode(batch, indices)
+        if (device := self._selection.device) is not None:
             events, unusable = (
                 [event for event in some if event.device == device] for some in (events, unusable)
             )
-        final = [event for event in events if not event.provisional]
+        return events, unusable, [event for event in events if not event.provisional]
+
+    def _select(self, batch: Batch) -> tuple[list[Event[Any]], bool]:
+        """Return the selected events of a batch that fit into the page, and whether that is all of them."""
+        seen = self._cursor.seen
+        indices = filter_batch(batch.meta, *self._selection[:3])
+        del indices[: bisect_left(indices, batch.seen)]
+        # One more event than the page takes shows that it is full.
+        count = len(indices) if self._events_left is None else self._events_left + 1
+        events, unusable, final = self._decode(batch, indices[:count])
+        if len(final) < count < len(indices):
+            events, unusable, final = self._decode(batch, indices)
         if final and not self._has_room:
             return [], False
         last = None
         if self._events_left is not None and len(final) > self._events_left:
-            del final[self._events_left :]
+            final = final[: self._events_left]
             last = final[-1]
             events = [event for event in events if event.seq <= last.seq]
         self._count(final)

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -14,12 +16,13 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable.client.entry_reader import RETRY_S
-from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.durable.history.index import Block, RouteIndex, ScanPlan
+from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.selection import Selection
+from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.reading.latest_table import LatestTable
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.durable.writing.snapshots import load_values
 from meshfold_mesh.member.refusals import Refusals
@@ -107,7 +110,8 @@ class Scanner:
     ) -> contextlib.aclosing[AsyncGenerator[Batch]]:
         """Return the batches of a plan that `offset` does not have. It advances as they are read.
 
-        With `settings.gaps`, they include the progress reports that have gaps.
+        With `settings.gaps`, they include the progress reports that have gaps. With
+        `settings.selection`, a batch may have the events of several frames.
         """
         return contextlib.aclosing(self._read(index, plan, offset, settings))
 
@@ -119,29 +123,32 @@ class Scanner:
             if settings.on_unreadable is not None:
                 settings.on_unreadable(route, header)
 
-        def accepts(entry: StreamMessage) -> bool:
-            self.on_progress()
-            return not plan.skipped or plan.accepts(entry)
-
+        accepts = plan.accepts if plan.skipped else None
         entries = self.log.readers.ranges(index.route, plan.ranges, index.generation, accepts=accepts)
         batches = self.log.batches(
             entries, [index.route], offset, replace(settings, on_unreadable=on_unreadable)
         )
         try:
             while not batches.caught_up:
-                batch = await batches.poll(join=False)
+                taken = entries.taken
+                batch = await batches.poll(join=settings.selection is not None)
+                if entries.taken != taken:
+                    self.on_progress()
                 self.since_ns = entries.following.since_ns
                 if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
                     yield batch
         finally:
             await batches.close()
 
-    async def latest_values(self, route: Route[Any], state: RouteState) -> Iterable[Batch]:
+    async def latest_values(
+        self, route: Route[Any], state: RouteState, key: str | None = None
+    ) -> Iterable[Batch]:
         """Return the values of a route with `latest=True`, from its last snapshot and the later events."""
         async with self.log.follow([route]) as reader:
             reader.entries.skip_to(state.compacted)
             await reader.entries.open()
-            tables = await load_values(self.refusals, self.log, reader, None, self.on_progress)
+            tables = defaultdict[str, LatestTable](lambda: LatestTable(reader.offset, key))
+            await load_values(self.refusals, self.log, reader, tables, self.on_progress)
         self.on_progress()
         return (value.batch() for value in tables[route.address])
 
@@ -175,6 +182,8 @@ class Scanner:
             events, invalid = self._intake.incompatible_events(batch, error)
             numbers = {batch.first_seq + index for index in new}
             events = [event for event in events if event.seq in numbers]
+        if not invalid and all(map(attrgetter("payload_size"), events)):
+            return events, []
         usable: list[Event[Any]] = []
         unusable: list[Event[Any]] = []
         for event in events:

@@ -32,7 +32,10 @@ class Selection(NamedTuple):
         """Return whether an event or a gap of a block may be selected."""
         if summary.gaps_ns is not None and self.overlaps(*summary.gaps_ns):
             return True
-        return self._may_have_parts(summary) and self.overlaps(summary.min_ns, summary.max_ns)
+        if not self.overlaps(summary.min_ns, summary.max_ns):
+            return False
+        has_time = not summary.intervals or any(self.overlaps(*times) for times in summary.intervals)
+        return has_time and self._may_have_parts(summary)
 
     def _may_have_parts(self, summary: BlockSummary) -> bool:
         if summary.keys is None:

@@ -6,7 +6,7 @@ Old and new entries come from the same JetStream consumer, so there is no switch
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from meshfold_core.errors import FrameRejected
@@ -130,7 +130,7 @@ class BrokerBatches:
         #: The permission that this node needs for each route. It is fixed, so that losing a grant stops the
         #: reader.
         self._actions = {route.address: opener.action_for(route) for route in routes}
-        self._ahead = ReadAhead(opener, offset)
+        self._ahead = ReadAhead(opener, self.deduplicator)
         self._following: FollowResponse | None = None
         self._now = asyncio.get_running_loop().time
         #: When the voters were last queried, and the last entry that had been read by then.
@@ -190,11 +190,11 @@ class BrokerBatches:
         self._check_consumer()
         return following is not self._following
 
-    def expect_copies(self, frames: Sequence[StoredFrame]) -> None:
+    def expect_copies(self, frames: Iterable[bytes]) -> None:
         """Record frames that were read from an outbox, so that their copies need not be decrypted."""
         if len(self._copies) >= COPIES_MAX:
             self._copies.clear()
-        self._copies.update(_name_of(Header.parse(frame.data)) for frame in frames)
+        self._copies.update(_name_of(Header.parse(frame)) for frame in frames)
 
     def _is_copy(self, frame: StoredFrame) -> bool:
         """Return whether a frame is a copy of one that was read from an outbox.
@@ -290,34 +290,25 @@ class BrokerBatches:
         return batch.with_findings(is_out_of_order=True) if batch and is_out_of_order else batch
 
     def _take_next_events(self, *, join: bool) -> Batch | None:
-        """Take the next frame if it was opened ahead, and continues the events of its writer."""
-        ahead = self._ahead
+        """Take the next frames if they continue the events of their writer."""
         frames = self._frames
-        first = ahead.first
-        if self._lasting and (first is None or not frames.is_next(first)):
-            first = ahead.open(frames.upcoming())
-        if first is None or (events := ahead.next_events(join=join)) is None:
+        if (first := frames.next_entry) is None:
             return None
-        entry, route, _, _ = events.frames[-1]
-        header = events.opened.header
-        if events.group and not self._groups.is_current(route.addr, header.sender_tag, events.group, entry):
+        if (events := self._ahead.next_events(first, frames.start, frames.upcoming, join=join)) is None:
             return None
-        batch = events.with_times(self._add(entry, route, events.opened, events.description))
-        self.missing.reach(route, first.entry.seq)
-        frames.pass_over(events.frames, header.n_events)
-        ahead.pass_over(len(events.frames))
-        return batch and self.missing.recover(batch)
+        route, opened, description, group, entry, ends, start, _ = events
+        if group and not self._groups.is_current(route.addr, opened.header.sender_tag, group, entry):
+            return None
+        batch = events.with_times(self._add(entry, route, opened, description))
+        if self._lasting:
+            self.missing.reach(route, first.seq)
+        frames.pass_over(route, ends, start)
+        return self.missing.recover(batch) if batch and self._lasting else batch
 
     async def _take_next(self, frame: StoredFrame) -> Batch | None:
-        opened = self._ahead.content_of(frame)
-        try:
-            batch = await self._take(frame, opened)
-        except FrameRejected:
-            self._ahead.pass_entry(frame.entry)
-            raise
-        if opened is not None:
-            self._ahead.pass_over(1)
-        return batch
+        is_original = frame.crossing is not None
+        opened = None if is_original else self._ahead.content_of(frame.entry, self._frames.start)
+        return await self._take(frame, opened)
 
     async def _check_end(self) -> None:
         """Count the events that expired after the last entry while the reader was lagging."""
@@ -461,7 +452,7 @@ class BrokerBatches:
             # The result is another object, so that the next frames are checked, too.
             whole = await self._groups.check(route.addr, whole, group, frame.entry)
         batch = self._add(frame.entry, route, whole, description)
-        if batch is not None and whole is opened and self._lasting and batch.schema_id not in _WITHOUT_EVENTS:
+        if batch is not None and whole is opened and batch.schema_id not in _WITHOUT_EVENTS:
             self._ahead.record(frame, action, opened, batch)
         return self._explained(batch)
 

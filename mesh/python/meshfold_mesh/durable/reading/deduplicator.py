@@ -117,11 +117,14 @@ class Deduplicator:
         """Assert that the offset of the reader is valid."""
         self.offset.check_invariants()
 
-    def finish(self, entry: StreamMessage) -> None:
-        """Advance the offset past an entry, unless a reader that resumes there would miss chunks."""
+    def finish(self, entry: StreamMessage, count: int = 1) -> None:
+        """Advance the offset past an entry, unless a reader that resumes there would miss chunks.
+
+        :param count: the entries that were read since the last call
+        """
         self.entry_seq = entry.seq
-        self._entries_since_chunk += 1
-        if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
+        self._entries_since_chunk += count
+        if self._entries_since_chunk - count < CHUNK_ENTRIES_MAX <= self._entries_since_chunk:
             self._chunks = Reassembler()
         self.finished = entry.stream_offset
         if self._held_after is not None:

@@ -27,11 +27,11 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.rpc.voter_client import TRANSIENT
+from meshfold_native import WriterKeys
 from meshfold_security import Header, Identity, Opened
 from meshfold_security.chunks import Reassembler
 from meshfold_security.epochs import unpack_vector
 from meshfold_security.frame import Flags
-from meshfold_security.linked_frames import WriterKeys
 from meshfold_security.outbox_keys import OutboxKeys
 
 __all__ = ("StoredFrameOpener",)
@@ -242,7 +242,9 @@ class StoredFrameOpener:
 
     def keys_of_writer(self, route: Route[Any], opened: Opened) -> WriterKeys:
         """See `Opener.keys_of_writer`."""
-        return self._sealing.opener.keys_of_writer(route.addr, opened)
+        return self._sealing.opener.keys_of_writer(
+            route.addr, opened.header, opened.sender, payloads=opened.payload is not None
+        )
 
     def _pass(
         self, route: Route[Any], header: Header, deduplicator: Deduplicator, why: _NoKey, may_skip: bool

@@ -6,7 +6,8 @@ Nothing in them is verified.
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected
@@ -78,6 +79,8 @@ class StoredFrames:
         self._deduplicator = deduplicator
         self._reject = reject
         self._frames: deque[StoredFrame] = deque()
+        #: Where the next frame begins in its entry, including its length.
+        self.start = 0
         self._work = 0
         self._on_read = on_read
         #: Number of events in the current entry.
@@ -143,6 +146,7 @@ class StoredFrames:
         except FrameRejected as error:
             self.reject(frame, error)
             self._frames.clear()
+            self.start = 0
             self._was_read(frame)
             return None
         self._finish_frame()
@@ -158,40 +162,41 @@ class StoredFrames:
                 header = Header.parse(frame.data)
             on_rejected(frame.route, frame.entry.seq, header)
 
-    def upcoming(self) -> Iterator[tuple[StreamMessage, bytes]]:
-        """Yield the next frames that have arrived, each with its entry."""
-        for frame in self._frames:
-            if frame.crossing is not None:
-                return
-            yield frame.entry, frame.data
-        with contextlib.suppress(FrameRejected):
-            for entry in self.entries.upcoming():
-                for data in unpack(entry.data):
-                    yield entry, data
+    @property
+    def next_entry(self) -> StreamMessage | None:
+        """The entry of the next frame, if that has arrived, and is not inside a frame of a mirror."""
+        if not self._frames:
+            return self.entries.first
+        return self._frames[0].entry if self._frames[0].crossing is None else None
 
-    def is_next(self, frame: StoredFrame) -> bool:
-        """Return whether a frame of `upcoming` is the next one."""
-        if self._frames:
-            return self._frames[0].entry is frame.entry and self._frames[0].data == frame.data
-        return self.entries.first is frame.entry and frame.entry.data.startswith(frame.data, 4)
+    def upcoming(self) -> Iterable[StreamMessage]:
+        """Return `next_entry`, and those that have arrived after it."""
+        return chain([self._frames[0].entry] if self._frames else (), self.entries.upcoming())
 
-    def pass_over(self, frames: Sequence[StoredFrame], events: int) -> None:
-        """Record that the first frames of `upcoming` were read, which have this many events."""
-        self._work += len(frames) * TURN_BYTES // TURN_OPENED_FRAMES
-        for frame in frames:
-            if not self._frames:
-                entry = self.entries.take()
-                if len(frames) == 1 and len(entry.data) == 4 + len(frame.data):
-                    self._events = events
-                    self._was_read(frame)
-                    self._deduplicator.finish(entry)
-                    return
-                self._unpack(entry)
+    def pass_over(self, route: Route[Any], ends: Sequence[tuple[StreamMessage, int]], start: int) -> None:
+        """Record that frames of `upcoming` were read. See `NextEvents` for the arguments."""
+        self._work += max(1, len(ends)) * TURN_BYTES // TURN_OPENED_FRAMES
+        if ends:
+            if (count := len(ends) - bool(self._frames)) > 0:
+                self.entries.take(count)
+            self._frames.clear()
+            self.start = 0
+            if self._on_read is not None:
+                for entry, events in ends:
+                    self._on_read(route, entry, events)
+            self._work += len(ends[-1][0].data)
+            self._deduplicator.finish(ends[-1][0], len(ends))
+        if start and not self._frames:
+            self._unpack(self.entries.take(1)[0])
+        while self.start < start:
+            self._work += len(self._frames[0].data)
             self._finish_frame()
 
     def _finish_frame(self) -> None:
         frame = self._frames.popleft()
+        self.start += 4 + len(frame.data)
         if not self._frames:
+            self.start = 0
             self._was_read(frame)
             self._deduplicator.finish(frame.entry)
 

@@ -23,7 +23,7 @@ from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold_mesh.durable.latest_order import EventRank, capped_hlc, fencing_token
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.protocol.supersessions import NEVER
-from meshfold_native import filter_batch, newest_in_batch
+from meshfold_native import filter_batch, newest_in_batch, split_key
 from meshfold_security.stamps import NO_STAMP, Stamp
 
 __all__ = ("FENCE", "SNAPSHOT_PART", "LatestTable", "LatestValue", "SnapshotPart")
@@ -146,10 +146,12 @@ class LatestTable:
     """The values of one route. Batches are applied to it in the order of the stream.
 
     :param offset: that of the log reader; a complete snapshot adds its own to it
+    :param key: if given, it keeps only the values with this key, of any device
     """
 
-    def __init__(self, offset: ReaderOffset) -> None:
+    def __init__(self, offset: ReaderOffset, key: str | None = None) -> None:
         self._offset = offset
+        self._key = key
         self._keys: dict[str | None, tuple[_Frame, _Event]] = {}
         self._parts: dict[bytes, set[int]] = {}
         #: the highest fencing token
@@ -215,6 +217,8 @@ class LatestTable:
         )
         if events is None:
             raise FrameRejected("batch", "the frame has no valid batch")
+        if self._key is not None:
+            events = [event for event in events if split_key(event[0])[1] == self._key]
         if batch.seen:
             events = [event for event in events if event[1] >= batch.first_seq + batch.seen]
         frame = _Frame(_head(batch), token, token)
@@ -250,7 +254,11 @@ class LatestTable:
 
     def _apply_part(self, batch: Batch, token: int) -> None:
         part, payloads = SnapshotPart.of(batch)
-        values = [_value_of(batch, part, *row) for row in zip(part.rows, payloads, strict=True)]
+        values = [
+            _value_of(batch, part, row, payload)
+            for row, payload in zip(part.rows, payloads, strict=True)
+            if self._key is None or split_key(row.key)[1] == self._key
+        ]
         offset = part.offset
         # The reader of a fleet has one offset for all routes.
         offset.sources = {

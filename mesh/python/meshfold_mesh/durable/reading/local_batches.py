@@ -7,7 +7,8 @@ and need its own retention and shredding.
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -35,8 +36,9 @@ from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryH
 from meshfold_mesh.durable.reading.broker_batches import BrokerBatches
 from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.frames import StoredFrame
-from meshfold_mesh.durable.reading.read_ahead import AHEAD_NS, JOINED_MAX, NextEvents, ReadAhead
+from meshfold_mesh.durable.reading.read_ahead import NextEvents, ReadAhead
 from meshfold_mesh.durable.reading.row_reader import RowReader
+from meshfold_native import JOINED_AHEAD_NS, JOINED_FRAMES_MAX
 from meshfold_security import Header, Opened
 from meshfold_security.epochs import pack_vector
 from meshfold_security.reseal import DRAFT
@@ -59,20 +61,20 @@ class _Resumed(NamedTuple):
     seq: int
 
 
-def _frame(reader: RowReader, row: Row, data: bytes) -> StoredFrame:
+def _entry(reader: RowReader, row: Row) -> StreamMessage:
     """A row has no number in the stream. Its time never falls, so it stays ahead after a wrong date."""
     now_ns = reader.rows.now_ms() * 10**6
-    stored_ns = now_ns if row.at_ms * 10**6 > now_ns + AHEAD_NS else row.at_ms * 10**6
-    return StoredFrame(StreamMessage(0, stored_ns, "", b"", {}, 0), reader.route, data)
+    stored_ns = now_ns if row.at_ms * 10**6 > now_ns + JOINED_AHEAD_NS else row.at_ms * 10**6
+    return StreamMessage(0, stored_ns, "", row.frames, {}, 0)
 
 
-def _upcoming(reader: RowReader) -> Iterator[tuple[StreamMessage, bytes]]:
-    """Yield the frames of the next rows, as long as each has one with events."""
-    for row in islice(reader.queue, JOINED_MAX):
+def _upcoming(reader: RowReader) -> Iterator[StreamMessage]:
+    """Yield the next rows as entries, as long as each has one frame with events."""
+    for row in islice(reader.queue, JOINED_FRAMES_MAX):
         is_single = int.from_bytes(row.frames[:4]) + 4 == len(row.frames)
         if row.number > reader.rows.written or not is_single or is_report(row):
             return
-        yield _frame(reader, row, b"").entry, row.frames[4:]
+        yield _entry(reader, row)
 
 
 class LocalBatches:
@@ -113,7 +115,9 @@ class LocalBatches:
             for source, seen in self._offset.sources.items()
             if seen.unfinished
         ]
-        self._ahead = ReadAhead(opener, broker.deduplicator.offset)
+        self._ahead = ReadAhead(opener, broker.deduplicator)
+        #: the rows that it has opened
+        self._entries = deque[StreamMessage]()
         #: the reader of the last row
         self._last: RowReader | None = None
         outboxes.watchers[woken.set] = None
@@ -298,12 +302,16 @@ class LocalBatches:
         action = self._broker.action_for(route)
         self._opener.require(action, route)
         if join and reader is self._last and (events := self._next_events(reader)) is not None:
-            batch = events.with_times(self._add(events.frames, events.opened, events.description))
-            self._ahead.pass_over(len(events.frames))
-            for _ in events.frames:
+            frames = (entry.data[4:] for entry, _ in events.ends)
+            batch = events.with_times(
+                self._add(events.entry, route, frames, events.opened, events.description)
+            )
+            for _ in events.ends:
+                self._entries.popleft()
                 reader.advance()
             return batch
         self._ahead.forget()
+        self._entries.clear()
         self._last = reader
         row = reader.queue[0]
         try:
@@ -357,8 +365,8 @@ class LocalBatches:
             return False, None
         if header.key_epochs != _DRAFT:
             self._offset.first_keys.setdefault(route.address, header.key_epochs)
-        frame = _frame(reader, row, frames[-1])
-        batch = self._add([frame], opened, description)
+        frame = StoredFrame(_entry(reader, row), route, frames[-1])
+        batch = self._add(frame.entry, route, [frame.data], opened, description)
         if batch is not None and len(frames) == 1 and not batch.findings.late and header.key_epochs != _DRAFT:
             self._ahead.record(frame, action, opened, batch)
         return True, batch
@@ -379,7 +387,7 @@ class LocalBatches:
             name = producer_key_of(_source(route, opened))
             if not deduplicator.has_report_from_broker(name, opened.header.hlc):
                 return False, None
-        report = deduplicator.add(_frame(reader, row, b"").entry, route, opened, b"")
+        report = deduplicator.add(_entry(reader, row), route, opened, b"")
         return True, self._broker.missing.count_own(report) if report and report.findings.missed else report
 
     def _lacks_earlier_events(self, route: Route[Any], opened: Opened) -> bool:
@@ -398,23 +406,29 @@ class LocalBatches:
             return bool(position.seq) and not offset.has(earlier, position.seq, position.seq)
         return opened.header.first_seq > (0 if seen is None else seen.last) + 1
 
-    def _add(self, frames: list[StoredFrame], opened: Opened, description: bytes) -> Batch | None:
+    def _add(
+        self,
+        entry: StreamMessage,
+        route: Route[Any],
+        frames: Iterable[bytes],
+        opened: Opened,
+        description: bytes,
+    ) -> Batch | None:
         broker = self._broker
-        last = frames[-1]
         duplicates = broker.deduplicator.duplicates
-        batch = broker.deduplicator.add(last.entry, last.route, opened, description)
+        batch = broker.deduplicator.add(entry, route, opened, description)
         broker.deduplicator.duplicates = duplicates
         if batch is None:
             return None
-        if not (last.route.local or broker.entries.is_bypassed):
+        if not (route.local or broker.entries.is_bypassed):
             broker.expect_copies(frames)
         return broker.missing.count_own(batch)
 
     def _next_events(self, reader: RowReader) -> NextEvents | None:
-        first = self._ahead.first
-        if first is None or not reader.queue[0].frames.startswith(first.data, 4):
-            first = self._ahead.open(_upcoming(reader)) if len(reader.queue) > 1 else None
-        return None if first is None else self._ahead.next_events(join=True)
+        entries = self._entries
+        if not entries or entries[0].data != reader.queue[0].frames:
+            entries = self._entries = deque(_upcoming(reader) if len(reader.queue) > 1 else ())
+        return self._ahead.next_events(entries[0], 0, entries.__iter__, join=True) if entries else None
 
     def close(self) -> None:
         """Stop listening. Idempotent."""

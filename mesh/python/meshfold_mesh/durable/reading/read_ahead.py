@@ -1,47 +1,36 @@
-"""Opens the frames that have arrived in one loop, if an earlier frame of their writer has passed all checks.
+"""Opens all entries that a reader has fetched in one native call, with the keys of the writers that it knows.
 
-Invariant: a frame that was opened ahead has exactly the content that `StoredFrameOpener.open` would return.
-The loop ends before anything unusual, which then takes that path alone.
+The call ends before a frame that needs something, such as a key or the authorization of its writer.
+`StoredFrameOpener.open` supplies that or rejects the frame, and the reader then records the writer here.
+
+Invariant: a frame that was opened ahead has the content that `StoredFrameOpener.open` would return, except
+that the payloads outside `ReaderSettings.selection` may be left out.
 """
 
-from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from itertools import accumulate, islice
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from meshfold_core.bounded_dict import BoundedDict
-from meshfold_core.errors import DecodeError, KeyMissing
+from meshfold_core.errors import KeyMissing
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.base.producer_keys import SourceKey, incarnation_of, producer_of, route_of
+from meshfold_mesh.base.producer_keys import SourceKey
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import constant_part, group_in
-from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.reading.deduplicator import Deduplicator
 from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.frames import StoredFrame
-from meshfold_native import batch_times, join_batches, sampled_in_batch
-from meshfold_security import Opened
+from meshfold_native import OpenedFrames, WriterKeys
+from meshfold_security import Header, Opened
 from meshfold_security.capacity import MESH_ROUTES_MAX
 from meshfold_security.frame import Flags
-from meshfold_security.linked_frames import WriterKeys, open_linked
 from meshfold_security.stamps import Stamp
 
-__all__ = ("AHEAD_NS", "JOINED_MAX", "NextEvents", "ReadAhead")
-
-#: The most frames and bytes that are opened at once.
-FRAMES_MAX: Final = 2048
-BYTES_MAX: Final = 1024 * 1024
-#: The most frames of one writer that become one batch, and their approximate size limit.
-JOINED_MAX: Final = 256
-JOINED_BYTES: Final = 128 * 1024
-#: That batch has the storage time of its last frame. So it spans a limited time, and ends before an event
-#: that is further ahead of its own storage time than the engine lets a watermark advance.
-JOINED_NS: Final = 3600 * 10**9
-AHEAD_NS: Final = 60 * 10**9
+__all__ = ("NextEvents", "ReadAhead")
 
 
 class _LastEvents(NamedTuple):
@@ -50,24 +39,19 @@ class _LastEvents(NamedTuple):
     #: the start of the metadata, and the bytes before the batch
     envelope: bytes
     envelope_bytes: int
-    source: SourceKey
     schema_id: bytes
+    source: SourceKey
+    #: the tags of the route, the producer and its incarnation
+    ids: tuple[bytes, bytes, bytes]
     description: bytes
-
-    def is_continued_by(self, opened: Opened, first_seq: int) -> bool:
-        header = opened.header
-        return (
-            header.first_seq == first_seq > 1
-            and header.schema_id == self.schema_id
-            and opened.meta.startswith(self.envelope)
-            and len(opened.meta) >= self.envelope_bytes
-        )
+    group: bytes
 
 
 @dataclass(slots=True, eq=False)
 class _Writer:
-    """The writer of the last events on a subject."""
+    """A node that has stored events on a subject."""
 
+    subject: str
     route: Route[Any]
     #: with which the reader reads the route
     action: Action
@@ -77,35 +61,42 @@ class _Writer:
     keys: WriterKeys | None = None
     #: `StoredFrameOpener.revision` when the keys were looked up
     revision: object = None
-    can_join: bool = True
 
 
 class NextEvents(NamedTuple):
-    """The next frames, and their events as if one frame had them."""
+    """The events of the next frames, as if one frame had them."""
 
-    frames: list[StoredFrame]
+    route: Route[Any]
     opened: Opened
     description: bytes
     #: the producer group that they name, or nothing
     group: bytes
+    #: the entry of the last frame
+    entry: StreamMessage
+    #: the entries that end with one of the frames, each with its number of events
+    ends: list[tuple[StreamMessage, int]]
+    #: where the next frame begins in the entry that follows those
+    start: int
     #: See `Batch.frame_times`.
-    times: tuple[tuple[int, Stamp, int], ...] = ()
+    times: list[tuple[int, Stamp, int]]
 
     def with_times(self, batch: Batch | None) -> Batch | None:
         """Add the times of the frames to their batch."""
-        return replace(batch, frame_times=self.times) if batch and self.times else batch
+        return replace(batch, frame_times=tuple(self.times)) if batch and self.times else batch
 
 
 class ReadAhead:
-    """The opened frames of one reader. They are its next ones, in order."""
+    """The opened frames of one reader. A frame is named by its entry, and by where it starts in that."""
 
-    def __init__(self, opener: StoredFrameOpener, offset: ReaderOffset) -> None:
+    def __init__(self, opener: StoredFrameOpener, deduplicator: Deduplicator) -> None:
         self._opener = opener
-        self._offset = offset
-        self._writers: BoundedDict[str, _Writer] = BoundedDict(MESH_ROUTES_MAX)
-        #: the subjects on which a forged frame has ended the loop. It could waste that work again and again
+        self._offset = deduplicator.offset
+        self._selection = deduplicator.settings.selection
+        #: by subject and tag
+        self._writers: BoundedDict[tuple[str, bytes], _Writer] = BoundedDict(MESH_ROUTES_MAX)
+        #: the subjects on which a forged frame has ended a call. It could waste that work again and again
         self._suspects: BoundedDict[str, None] = BoundedDict(MESH_ROUTES_MAX)
-        self._frames = deque[tuple[StoredFrame, Opened, _Writer]]()
+        self._frames: OpenedFrames[_Writer] | None = None
         self._revision: object = None
 
     def record(self, frame: StoredFrame, action: Action, opened: Opened, batch: Batch) -> None:
@@ -116,146 +107,85 @@ class ReadAhead:
         # The fencing token, the producer id, the schema's description and the position.
         envelope = opened.meta[: len(opened.meta) - len(batch.meta)]
         last = _LastEvents(
-            constant_part(envelope), len(envelope), batch.source, batch.schema_id, batch.description
+            constant_part(envelope),
+            len(envelope),
+            batch.schema_id,
+            batch.source,
+            (frame.route.addr.tag, batch.producer, batch.incarnation),
+            batch.description,
+            group_in(envelope),
         )
-        writer = self._writers.get(subject)
+        writer = self._writers.get((subject, batch.sender))
         if writer is not None and writer.keys is not None and writer.keys.fits(frame.data):
             # Its frames that are already open continue this one.
             writer.last = last
         else:
             checked = Opened(opened.header, opened.sender, b"", opened.payload and b"")
-            self._writers[subject] = _Writer(frame.route, action, checked, last)
+            self._writers[subject, batch.sender] = _Writer(subject, frame.route, action, checked, last)
 
     def forget(self) -> None:
         """Discard all frames and writers."""
-        self._frames.clear()
+        self._frames = None
         self._writers.clear()
 
-    @property
-    def first(self) -> StoredFrame | None:
-        """The next frame. There is none after a change of the policy or the keys."""
-        if self._frames and self._revision != self._opener.revision:
-            self._frames.clear()
-        return self._frames[0][0] if self._frames else None
+    def _seek(self, entry: StreamMessage, start: int) -> _Writer | None:
+        """Return the writer of a frame if that is open. None is after a change of the policy or the keys."""
+        if self._frames is None or self._revision != self._opener.revision:
+            return None
+        return self._frames.seek(entry, start)
 
-    def open(self, upcoming: Iterable[tuple[StreamMessage, bytes]]) -> StoredFrame | None:
-        """Open the first of the next frames, in place of any earlier ones. Return `first`."""
+    def _open(self, entries: Iterable[StreamMessage], start: int) -> None:
         self._revision = self._opener.revision
-        candidates: list[tuple[StoredFrame, _Writer]] = []
-        opened = open_linked(self._with_keys(upcoming, candidates))
-        self._frames = deque(
-            (frame, content, writer) for (frame, writer), content in zip(candidates, opened, strict=False)
-        )
-        if len(opened) < len(candidates):
-            frame, writer = candidates[len(opened)]
-            if writer.keys is not None and writer.keys.has_failed:
-                self._suspects[frame.entry.subject] = None
-                del self._writers[frame.entry.subject]
-        return candidates[0][0] if opened else None
+        self._frames = OpenedFrames(entries, start, self._writer_with_keys, self._selection)
+        if (suspect := self._frames.suspect) is not None:
+            self._suspects[suspect.subject] = None
+            del self._writers[suspect.subject, suspect.checked.header.sender_tag]
 
-    def _with_keys(
-        self, upcoming: Iterable[tuple[StreamMessage, bytes]], candidates: list[tuple[StoredFrame, _Writer]]
-    ) -> Iterator[tuple[WriterKeys, bytes]]:
-        keys_of: dict[_Writer, WriterKeys] = {}
-        room_bytes = BYTES_MAX
-        for entry, data in islice(upcoming, FRAMES_MAX):
-            room_bytes -= len(data)
-            if (writer := self._writers.get(entry.subject)) is None or room_bytes < 0:
-                return
-            if (keys := keys_of.get(writer)) is None:
-                if (keys := self._keys_of(writer)) is None:
-                    del self._writers[entry.subject]
-                    return
-                keys_of[writer] = keys
-            candidates.append((tuple.__new__(StoredFrame, (entry, writer.route, data, None)), writer))
-            yield keys, data
-
-    def _keys_of(self, writer: _Writer) -> WriterKeys | None:
-        """Return None if a permission has ended, or a key is gone."""
+    def _writer_with_keys(self, subject: str, tag: bytes) -> _Writer | None:
+        """Return None if the writer is unknown, a permission has ended, or a key is gone."""
+        if (writer := self._writers.get((subject, tag))) is None:
+            return None
         route = writer.route
         is_known = route.address in self._offset.first_keys
-        if not (is_known and self._opener.accepts_all(route, writer.action, writer.checked.header)):
-            return None
-        if writer.revision != self._revision:
+        if is_known and self._opener.accepts_all(route, writer.action, writer.checked.header):
             try:
-                writer.keys = self._opener.keys_of_writer(route, writer.checked)
+                if writer.revision != self._revision:
+                    writer.keys = self._opener.keys_of_writer(route, writer.checked)
+                    writer.revision = self._revision
             except KeyMissing:
-                return None
-            writer.revision = self._revision
-        return writer.keys
+                pass
+            else:
+                return writer
+        del self._writers[subject, tag]
+        return None
 
-    def content_of(self, frame: StoredFrame) -> Opened | None:
-        """Return the content of a frame if that is `first`."""
-        first = self.first
-        is_first = first is not None and first.entry is frame.entry and first.data == frame.data
-        return self._frames[0][1] if is_first else None
+    def content_of(self, entry: StreamMessage, start: int) -> Opened | None:
+        """Return the content of a frame if that is open. The frames before it are discarded."""
+        if (writer := self._seek(entry, start)) is None or self._frames is None:
+            return None
+        if (content := self._frames.first()) is None:
+            return None
+        return Opened(Header.parse(content[0]), writer.checked.sender, *content[1:])
 
-    def pass_over(self, frames: int) -> None:
-        """Record that the reader has passed some frames."""
-        for _ in range(min(frames, len(self._frames))):
-            self._frames.popleft()
+    def next_events(
+        self, entry: StreamMessage, start: int, upcoming: Callable[[], Iterable[StreamMessage]], *, join: bool
+    ) -> NextEvents | None:
+        """Return the events of a frame if they directly follow those of its writer in the offset.
 
-    def pass_entry(self, entry: StreamMessage) -> None:
-        """Record that the reader has passed the rest of an entry."""
-        while self._frames and self._frames[0][0].entry is entry:
-            self._frames.popleft()
-
-    def next_events(self, *, join: bool) -> NextEvents | None:
-        """Return `first` if its events directly follow those of its writer in the offset.
-
+        :param upcoming: returns its entry and the following ones, which are opened unless the frame is open
         :param join: add the adjacent frames of that writer
         """
-        frames = self._frames
-        frame, opened, writer = frames[0]
-        seen = self._offset.sources.get(writer.last.source)
-        if seen is None or not writer.last.is_continued_by(opened, seen.last + 1):
+        if (writer := self._seek(entry, start)) is None and self._writers:
+            self._open(upcoming(), start)
+            writer = self._seek(entry, start)
+        if writer is None or self._frames is None:
             return None
-        group = group_in(writer.last.envelope)
-        may_join = join and len(frames) > 1 and frames[1][2] is writer and writer.can_join
-        if may_join and opened.payload and not self._offset.evicted:
-            try:
-                if joined := self._joined(writer, group):
-                    return joined
-            except DecodeError:
-                writer.can_join = False
-        return tuple.__new__(NextEvents, ([frame], opened, writer.last.description, group, ()))
-
-    def _joined(self, writer: _Writer, group: bytes) -> NextEvents | None:
-        first, first_opened, _ = self._frames[0]
-        first_seq = next_seq = first_opened.header.first_seq
-        frames: list[StoredFrame] = []
-        sections: list[tuple[bytes, bytes, int]] = []
-        hlcs: list[Stamp] = []
-        room_bytes = JOINED_BYTES
-        for frame, opened, own in islice(self._frames, JOINED_MAX):
-            entry = frame.entry
-            if own is not writer or not writer.last.is_continued_by(opened, next_seq) or room_bytes < 0:
-                break
-            meta = opened.meta[writer.last.envelope_bytes :]
-            is_near = entry is first.entry or (
-                entry.time_ns <= first.entry.time_ns + JOINED_NS
-                and entry.is_refilled == first.entry.is_refilled
-            )
-            if not is_near or batch_times(meta)[3] > entry.time_ns + AHEAD_NS:
-                break
-            payload = opened.payload or b""
-            frames.append(frame)
-            sections.append((meta, payload, opened.header.n_events))
-            hlcs.append(opened.header.hlc)
-            next_seq += opened.header.n_events
-            room_bytes -= len(meta) + len(payload)
-        if len(frames) < 2:
+        last = writer.last
+        if (seen := self._offset.sources.get(last.source)) is None:
             return None
-        source = writer.last.source
-        ids = route_of(source), producer_of(source), incarnation_of(source)
-        meta, payload = join_batches(sections, ids, first_seq)
-        header = first_opened.header._replace(n_events=next_seq - first_seq, hlc=hlcs[-1])
-        counts = accumulate(count for _, _, count in sections) if sampled_in_batch(meta) else ()
-        times = tuple(
-            (first_seq - 1 + count, hlc, frame.entry.time_ns)
-            for count, hlc, frame in zip(counts, hlcs, frames, strict=False)
-        )
-        whole = Opened(
-            header, first_opened.sender, first_opened.meta[: writer.last.envelope_bytes] + meta, payload
-        )
-        return NextEvents(frames, whole, writer.last.description, group, times)
+        run = self._frames.run(last, seen.last + 1, last.ids if join and not self._offset.evicted else None)
+        if run is None:
+            return None
+        (header, meta, payload), *place = run
+        opened = tuple.__new__(Opened, (Header.parse(header), writer.checked.sender, meta, payload, False))
+        return tuple.__new__(NextEvents, (writer.route, opened, last.description, last.group, *place))

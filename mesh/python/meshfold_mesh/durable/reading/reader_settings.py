@@ -25,6 +25,8 @@ class ReaderSettings(msgspec.Struct, frozen=True, kw_only=True):
     gaps: bool = False
     #: Whether payloads are decrypted, if this node may read them.
     payloads: bool = True
+    #: The arguments of `filter_batch`. The events that it does not select may lack their payloads.
+    selection: tuple[int | None, int | None, str | None] | None = None
 
     #: Called for each frame of events whose key this node does not get.
     on_unreadable: Callable[[Route[Any], Header], object] | None = None

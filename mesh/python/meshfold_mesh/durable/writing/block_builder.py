@@ -6,14 +6,17 @@ from typing import Final
 import msgspec
 
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, has_gaps
-from meshfold_mesh.durable.summary import BlockEvents, BlockSummary, key_hash
-from meshfold_native import batch_keys, batch_times, report_gaps, split_key
+from meshfold_mesh.durable.ranges import coalesce, union
+from meshfold_mesh.durable.summary import INTERVALS_MAX, BlockEvents, BlockSummary, key_hash
+from meshfold_native import batch_intervals, batch_keys, batch_times, report_gaps, split_key
 from meshfold_security import Header
 
 __all__ = ("BlockBuilder",)
 
 #: A summary omits its keys if there are more.
 KEYS_MAX: Final = 16_384
+#: Event times that are at most this far apart are in one interval.
+INTERVAL_GAP_NS: Final = 10 * 10**9
 
 
 class BlockBuilder:
@@ -22,6 +25,7 @@ class BlockBuilder:
     def __init__(self, summary: BlockSummary) -> None:
         self.summary = summary
         self.keys: set[str | None] = set()
+        self._intervals: list[tuple[int, int]] = []
         #: the newest event range of each producer id and incarnation
         self._newest: dict[tuple[bytes | None, bytes, bytes], BlockEvents] = {}
         #: the ids of the outages that have begun in the block and not ended, and the end of all other gaps
@@ -39,6 +43,7 @@ class BlockBuilder:
         summary = self.summary
         summary.min_ns = min(summary.min_ns, min_ns)
         summary.max_ns = max(summary.max_ns, max_ns)
+        self._add_times(meta, min_ns, max_ns)
         summary.max_hlc = max(summary.max_hlc, header.hlc)
         if len(self.keys) <= KEYS_MAX:
             self.keys.update(batch_keys(meta)[0])
@@ -53,6 +58,17 @@ class BlockBuilder:
         elif last_seq > events.last_seq:
             events.last_seq = last_seq
             events.last_ns = last_ns
+
+    def _add_times(self, meta: bytes, min_ns: int, max_ns: int) -> None:
+        intervals = self._intervals
+        if max_ns - min_ns > INTERVAL_GAP_NS:
+            intervals += batch_intervals(meta, INTERVAL_GAP_NS, INTERVALS_MAX)
+        elif intervals and intervals[-1][0] <= min_ns <= intervals[-1][1] + INTERVAL_GAP_NS:
+            intervals[-1] = intervals[-1][0], max(max_ns, intervals[-1][1])
+        else:
+            intervals.append((min_ns, max_ns))
+        if len(intervals) > 8 * INTERVALS_MAX:
+            self._intervals = coalesce(union(intervals), INTERVALS_MAX)
 
     def _add_gaps(self, report: bytes) -> None:
         for gap in report_gaps(report):
@@ -71,13 +87,18 @@ class BlockBuilder:
             first_ns = min((self.summary.gaps_ns or (since_ns,))[0], since_ns)
             self.summary.gaps_ns = first_ns, 2**63 - 1 if self._open_outages else self._gaps_until_ns
 
+    def without_keys(self) -> BlockSummary:
+        """Return the summary of the batches so far."""
+        intervals = coalesce(union(self._intervals), INTERVALS_MAX)
+        return msgspec.structs.replace(self.summary, intervals=intervals if len(intervals) > 1 else [])
+
     def with_keys(self) -> BlockSummary:
         """Return the summary with the hashes of its keys, unless there are too many."""
         if len(self.keys) > KEYS_MAX:
-            return self.summary
+            return self.without_keys()
         pairs = (pair for pair in map(split_key, self.keys) if pair[0] is not None)
         parts = {part for pair in pairs for part in pair if part is not None}
-        return msgspec.structs.replace(self.summary, keys=_hashes(self.keys), parts=_hashes(parts))
+        return msgspec.structs.replace(self.without_keys(), keys=_hashes(self.keys), parts=_hashes(parts))
 
 
 def _hashes(keys: Iterable[str | None]) -> bytes:

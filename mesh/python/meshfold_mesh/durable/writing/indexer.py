@@ -69,7 +69,7 @@ class _Block(BlockBuilder):
     def parts(self) -> dict[IndexPart, BlockSummary]:
         with_keys = self.with_keys()
         if with_keys.keys is not None and len(self.keys) > INLINE_KEYS_MAX:
-            return {"keys": with_keys, "summaries": self.summary}
+            return {"keys": with_keys, "summaries": self.without_keys()}
         return {"summaries": with_keys}
 
 
@@ -169,7 +169,7 @@ class RouteIndexer:
                 log.require_only_copy()
                 if (stamp := log.sealer.stamp(route)) is None or block.session != log.jetstream.session:
                     return
-                sections = Sections(1, 1, SUMMARY.encode(summary), b"")
+                sections = Sections(1, 1, SUMMARY.encode(summary, log.format_level), b"")
                 frames = log.sealer.seal(
                     route, sections, stamp, EntryHeader(), address=summary_address(route.addr)
                 )

@@ -10,7 +10,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.durable.disk.local_rows import LOCAL_GENERATION, LocalRows
 from meshfold_mesh.durable.disk.local_store import REMOVED
 from meshfold_mesh.durable.disk.write_ahead_log import Row
-from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
+from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.summary import BLOCK_BYTES_MIN, HASH_BYTES, SUMMARY, BlockSummary
 from meshfold_mesh.durable.writing.block_builder import BlockBuilder
 
@@ -34,8 +34,8 @@ async def local_summaries(rows: LocalRows) -> list[BlockSummary]:
 class LocalIndex:
     """Summarizes the rows of one outbox. Rows that no summary covers are scanned by every query."""
 
-    def __init__(self, opener: StoredFrameOpener, rows: LocalRows, route: Route[Any]) -> None:
-        self._opener = opener
+    def __init__(self, log: DurableLog, rows: LocalRows, route: Route[Any]) -> None:
+        self._log = log
         self._rows = rows
         self._route = route
         #: the first row of each saved summary; None until they are loaded
@@ -69,12 +69,14 @@ class LocalIndex:
         summary.last_seq = row.number
         self._size_bytes += len(row.frames)
         try:
-            if (opened := self._opener.open_row(self._route, row, Action.OWN, self._rows.keys)) is not None:
+            if (
+                opened := self._log.opener.open_row(self._route, row, Action.OWN, self._rows.keys)
+            ) is not None:
                 block.add(opened.header, opened.meta)
             if self._size_bytes < max(BLOCK_BYTES_MIN, KEYS_RATIO * HASH_BYTES * len(block.keys)):
                 return
             self._rows.store.put_lazily(
-                _key(self._rows, summary.first_seq), SUMMARY.encode(block.with_keys())
+                _key(self._rows, summary.first_seq), SUMMARY.encode(block.with_keys(), self._log.format_level)
             )
             firsts.append(summary.first_seq)
         except FrameRejected, KeyMissing, DecodeError:

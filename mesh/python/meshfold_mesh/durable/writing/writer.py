@@ -93,7 +93,7 @@ class RouteWriter:
         if options.delivery == HISTORY_AND_LATEST and rows.is_shared:
             self.outbox.compacted = 0
         route_indexer = None if options.delivery == "latest" or route.local else indexer.of(route)
-        self._local_index = LocalIndex(log.opener, rows, route) if route.local else None
+        self._local_index = LocalIndex(log, rows, route) if route.local else None
         self._reserve = DiskReserve(log.outboxes, self.outbox, route, self.retention) if route.local else None
         if self._reserve is not None:
             scope.defer(self._reserve.clear_warning)

@@ -218,7 +218,7 @@ class FrameCollector:
         if voucher.fingerprint == self._peer:
             return
         for frame, home in mirrored.with_entries():
-            header, _ = self._sealing.opener.verify_stored(voucher.address, frame, voucher.producer, "none")
+            header = self._sealing.opener.verify_stored(voucher.address, frame, voucher.producer, "none")
             # Nobody could decrypt such a copy, and it would displace a valid copy that arrives on another
             # path.
             if unpack_vector(header.key_epochs) != voucher.vector:
