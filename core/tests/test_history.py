@@ -2,6 +2,7 @@
 
 import csv
 import json
+import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -19,6 +20,7 @@ from meshfold.core.errors import ConfigError, SchemaMismatch, WiringError
 from meshfold_core.history.gap import Gap
 from meshfold_core.history.history import WRITTEN_MAX
 from meshfold_core.history.writer import HistoryWriter
+from meshfold_native import with_payload
 
 pytestmark = pytest.mark.slow
 
@@ -282,3 +284,56 @@ def test_a_tensor_of_integers_keeps_their_size() -> None:
         table = mf.History(route, [graph.publish(route, numpy.ones((1, 2), "uint8"))]).to_arrow()
     assert table["value"].type == pa.list_(pa.list_(pa.uint8()))
     assert table["value"].to_pylist() == [[[1, 1]]]
+
+
+@dataclass
+class Stop:
+    name: str
+    at: datetime
+    riders: int | None = None
+    load: float = 0.0
+    is_last: bool = False
+
+
+STOPS = mf.route("bus/log/stops", Stop)
+AT = '"at":"2030-01-01T13:00:00+01:00"'
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        f'{{"name":"a",{AT},"riders":{2**63 - 1},"load":0.1,"is_last":true}}',
+        f'{{\n "load": 3,\n "name": "2030-01-01",\n {AT}\n}}',
+        f'{{"name":"\\u00e9\\ud83d\\ude8c\\n",{AT},"riders":null,"load":2.2250738585072011e-308}}',
+        f'{{"name":"a",{AT},"undeclared":[1]}}',
+        f'{{"name":"a","name":"b",{AT}}}',
+    ],
+)
+def test_a_table_has_what_python_reads_from_the_json(payload: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshfold_core.history.table.CHUNK_EVENTS", 2)
+    with mf.Graph() as graph:
+        events = [
+            graph.publish(STOPS, Stop("x", NOON), time=time, key=key)
+            for time, key in enumerate(["é", None, "k"])
+        ]
+    events[1] = with_payload(events[1], STOPS, payload.encode())
+    assert mf.History(STOPS, events).to_arrow().drop_columns("time").to_pylist() == [
+        {"device": None, "key": event.key, "at": NOON, "id": event.id}
+        | {name: json.loads(event.payload or b"").get(name) for name in ("name", "riders", "load", "is_last")}
+        for event in events
+    ]
+
+
+@pytest.mark.parametrize("extension", ["parquet", "csv"])
+def test_a_row_of_a_file_takes_few_python_calls(tmp_path: Path, extension: str) -> None:
+    with mf.Graph() as graph:
+        history = mf.History(FAST, [graph.publish(FAST, time / 3, time=time) for time in range(2000)])
+    path = tmp_path / f"fast.{extension}"
+    history.save(path)
+    calls: list[str] = []
+    sys.setprofile(lambda _, event, __: calls.append(event))
+    try:
+        history.save(path)
+    finally:
+        sys.setprofile(None)
+    assert calls.count("call") <= 4 * len(history)

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Final, Literal
 
 __all__ = ("Gap", "GapReason", "LossReason", "time_text")
@@ -57,7 +58,13 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 def time_text(time_ns: int) -> str:
     """Return a time as ISO 8601 in UTC, with all nine digits behind the seconds."""
     seconds, ns = divmod(time_ns, 10**9)
-    return f"{_EPOCH + timedelta(seconds=seconds):%Y-%m-%dT%H:%M:%S}.{ns:09}Z"
+    minutes, seconds = divmod(seconds, 60)
+    return f"{_minute_text(minutes)}:{seconds:02}.{ns:09}Z"
+
+
+@lru_cache(16)
+def _minute_text(minutes: int) -> str:
+    return f"{_EPOCH + timedelta(minutes=minutes):%Y-%m-%dT%H:%M}"
 
 
 @dataclass(frozen=True, slots=True)

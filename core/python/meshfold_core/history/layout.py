@@ -7,17 +7,17 @@ and all derived events have `state_partial`.
 """
 
 from collections.abc import Mapping, Sequence
-from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
 from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import BOUNDS, has_window, is_partial, marks_of
+from meshfold_core.model.results import BOUNDS, has_window, is_partial
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_core.schema.json_shape import Shape, alternatives
+from meshfold_native import joined_payloads, widest_event
 
 __all__ = ("Layout", "choices", "record_fields", "sample_of")
 
@@ -63,14 +63,9 @@ def record_fields(members: Sequence[Shape], root: Shape) -> dict[str, Shape]:
     return {name: {"anyOf": known} for name, known in fields.items()}
 
 
-def _is_derived(event: Event[Any]) -> bool:
-    return event.operator is not None or bool(event.parents) or bool(marks_of(event)) or has_window(event)
-
-
 def sample_of(events: Sequence[Event[Any]]) -> Event[Any] | None:
     """Return the sample for a `Layout` of these events: the first one that needs the most columns."""
-    results = (event for event in events if event.result_id is not None)
-    return next(chain(results, filter(has_window, events), filter(_is_derived, events), events), None)
+    return widest_event(events)[0]
 
 
 class Layout:
@@ -100,7 +95,7 @@ class Layout:
         self.provisional = (
             None if sample is None or sample.result_id is None else self.free_name("provisional")
         )
-        is_result = sample is not None and _is_derived(sample)
+        is_result = sample is not None and widest_event([sample])[1]
         #: the next one, or None if the events are not derived from others
         self.state_partial = self.free_name("state_partial") if is_result else None
         #: the next one, which only sinks have
@@ -122,6 +117,8 @@ class Layout:
 
     def missing_column(self, events: Sequence[Event[Any]]) -> str | None:
         """Return a column that would be true for one of these events, and that the sample did not need."""
+        if not widest_event(events)[1]:
+            return None
         if self.provisional is None and any(event.provisional for event in events):
             return "provisional"
         if self.state_partial is None and any(map(is_partial, events)):
@@ -201,6 +198,21 @@ class Layout:
         if not self._has_warned and events:
             self.log_omitted(events[0].route.text, dict.fromkeys(set[str]().union(*records)), self.fields)
         return {name: [record.get(name) for record in records] for name in self.fields}
+
+    def columns(self, events: Sequence[Event[Any]]) -> tuple[Sequence[Event[Any]], dict[str, list[Any]]]:
+        """Return the event of each of the `table_rows`, and these in columns."""
+        if (columns := self.table_columns(events)) is not None:
+            return events, columns
+        rows = [(event, row) for event in events for row in self.table_rows(event)]
+        return [event for event, _ in rows], {
+            name: [row.get(name) for _, row in rows] for name in self.fields
+        }
+
+    def json_lines(self, events: list[Event[Any]]) -> bytes | None:
+        """Return the fields of each event as a JSON object, or None unless all have JSON values."""
+        if self.schema.kind != "json":
+            return None
+        return joined_payloads(events, *((b"", b"\n") if self._is_record else (b'{"value":', b"}\n")))
 
     def log_omitted(self, route: str, record: Mapping[str, Any], declared: Mapping[str, Any]) -> None:
         """Log a warning, once, if a record has a field that is not declared."""

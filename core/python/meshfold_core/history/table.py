@@ -4,9 +4,10 @@ The column types depend only on the schema, so all tables of a route that have r
 """
 
 import base64
+import contextlib
 import decimal
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from datetime import date, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -19,9 +20,11 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.results import bounds_of, is_partial, marks_of
 from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_core.schema.json_shape import Shape
+from meshfold_native import envelope_columns
 
 try:
     import pyarrow as pa
+    import pyarrow.json as arrow_json
 except ImportError:
     raise missing("pyarrow", "a table of events") from None
 
@@ -32,6 +35,9 @@ DEPTH_MAX: Final = 6
 #: The digits of a decimal column, and how many of them are behind the point.
 DECIMAL_DIGITS: Final = 38
 DECIMAL_PLACES: Final = 18
+#: The events that are converted at once, and the most bytes that Arrow's JSON reader takes.
+CHUNK_EVENTS: Final = 65_536
+JSON_BYTES_MAX: Final = 2**30
 
 #: Called with each nested record and its declared fields.
 _OnRecord = Callable[[dict[str, Any], dict[str, Any]], None]
@@ -67,6 +73,11 @@ _FORMATS: Final = {
     "duration": _Column(pa.duration("us"), partial(msgspec.convert, type=timedelta)),
     "decimal": _Column(pa.decimal128(DECIMAL_DIGITS, DECIMAL_PLACES), _decimal),
     "base64": _Column(pa.binary(), base64.b64decode),
+}
+#: The type as which Arrow's JSON reader parses a column.
+_JSON_TYPES: Final = {
+    **{column: column.type for kind, column in _PLAIN.items() if kind != "bytes"},
+    **dict.fromkeys(_FORMATS.values(), pa.string()),
 }
 _NESTING: Final = {"properties", "items", "additionalProperties"}
 _ENUM_TYPES: Final[dict[type, str]] = {str: "string", int: "integer", float: "number", bool: "boolean"}
@@ -137,13 +148,24 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
 
     :raises DecodeError: if a value does not fit its column
     """
-    of_rows = [
-        event for event, count in zip(events, row_counts(layout, events), strict=True) for _ in range(count)
-    ]
+    starts = range(0, max(1, len(events)), CHUNK_EVENTS)
+    return pa.concat_tables([_chunk_of(layout, list(events[at : at + CHUNK_EVENTS])) for at in starts])
+
+
+def _chunk_of(layout: Layout, events: list[Event[Any]]) -> Any:
+    of_rows = events
+    if layout.schema.kind == "arrow":
+        counts = zip(events, row_counts(layout, events), strict=True)
+        of_rows = [event for event, count in counts for _ in range(count)]
+    times, *texts = envelope_columns(of_rows)
+    devices, keys, ids = (
+        pa.Array.from_buffers(pa.string(), len(of_rows), list(map(pa.py_buffer, buffers)))
+        for buffers in texts
+    )
     columns = {
-        layout.time: pa.array([event.time for event in of_rows], _TIME),
-        layout.device: pa.array([event.device for event in of_rows], pa.string()),
-        layout.key: pa.array([event.key for event in of_rows], pa.string()),
+        layout.time: pa.Array.from_buffers(_TIME, len(of_rows), [None, pa.py_buffer(times)]),
+        layout.device: devices,
+        layout.key: keys,
     }
     fields = _arrow_fields if layout.schema.kind == "arrow" else _plain_fields
     columns |= fields(layout, events)
@@ -156,7 +178,7 @@ def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
         columns[layout.state_early] = pa.array(early, pa.bool_())
     for bound, name in layout.bounds.items():
         columns[name] = pa.array([bounds_of(event).get(bound) for event in of_rows], _TIME)
-    columns[layout.id] = pa.array([event.id for event in of_rows], pa.string())
+    columns[layout.id] = ids
     return pa.table(columns)
 
 
@@ -169,23 +191,63 @@ def frame_of(table: Any) -> Any:
     return frame
 
 
-def _plain_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any]:
-    rows = [layout.table_rows(event)[0] for event in events]
-    arrays: dict[str, Any] = {}
+def _plain_fields(layout: Layout, events: list[Event[Any]]) -> dict[str, Any]:
     on_record = partial(layout.log_omitted, events[0].route.text if events else "")
     record = _nested(choices(layout.root, layout.root))
+    columns: dict[str, _Column] = {}
     for name, shape in layout.fields.items():
-        try:
-            column = _column(shape, layout.root, 0, () if shape is layout.root else (record,), on_record)
-            arrays[name] = pa.array([column.value(row.get(name)) for row in rows], column.type)
-        except CODEC_ERRORS as error:
-            raise DecodeError(
-                f"a value of the field {name!r} does not fit its column: {one_line(error)}",
-                fix="use the events themselves, or a file of JSON lines",
-                reason="schema",
-                schema=layout.schema.name,
-            ) from None
+        with _converting(layout, name):
+            columns[name] = _column(
+                shape, layout.root, 0, () if shape is layout.root else (record,), on_record
+            )
+    arrays = _read_json(layout, events, columns) or layout.columns(events)[1]
+    for name, column in columns.items():
+        values: Any = arrays[name]
+        if isinstance(values, list) or values.type != column.type:
+            cells = values if isinstance(values, list) else values.to_pylist()
+            with _converting(layout, name):
+                arrays[name] = pa.array(
+                    list(map(column.value, cells)) if column.convert else cells, column.type
+                )
     return arrays
+
+
+def _read_json(
+    layout: Layout, events: list[Event[Any]], columns: dict[str, _Column]
+) -> dict[str, Any] | None:
+    """Return the fields as Arrow's JSON reader parses them, with the text of those that have a format.
+
+    Return None for nested fields, and for values that are not exactly as declared.
+    """
+    types = {name: _JSON_TYPES.get(column) for name, column in columns.items()}
+    if any(kind is None for kind in types.values()):
+        return None
+    if not (lines := layout.json_lines(events)) or len(lines) > JSON_BYTES_MAX:
+        return None
+    try:
+        table = arrow_json.read_json(
+            pa.BufferReader(lines),
+            arrow_json.ReadOptions(use_threads=False, block_size=len(lines) + 1),
+            arrow_json.ParseOptions(
+                pa.schema(types), newlines_in_values=True, unexpected_field_behavior="error"
+            ),
+        )
+    except pa.ArrowException:
+        return None
+    return dict(zip(types, table.columns, strict=True)) if len(table) == len(events) else None
+
+
+@contextlib.contextmanager
+def _converting(layout: Layout, name: str) -> Generator[None]:
+    try:
+        yield
+    except CODEC_ERRORS as error:
+        raise DecodeError(
+            f"a value of the field {name!r} does not fit its column: {one_line(error)}",
+            fix="use the events themselves, or a file of JSON lines",
+            reason="schema",
+            schema=layout.schema.name,
+        ) from None
 
 
 def _arrow_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any]:
