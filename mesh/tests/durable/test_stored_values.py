@@ -5,6 +5,7 @@ such as the outputs of pipelines.
 import re
 import time
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -15,9 +16,11 @@ from mesh.tests.support.storing import COUNTS, collect, eventually, read_all, st
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Graph, Route, Schema, route, value
 from meshfold.mesh import Node
+from meshfold.testing import SimulatedMesh
 from meshfold_mesh.durable import ProducerId, Retention
+from meshfold_mesh.node.introspection.inspector import Inspector
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.route_lookup.routes import describe_route
+from meshfold_mesh.protocol.node_queries import QueriedEvent
 from meshfold_ops.cli import routes
 
 pytestmark = pytest.mark.slow
@@ -89,8 +92,16 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
         stopped_ns = time.time_ns()
         async with mesh.node("edge") as edge, mesh.node("operator") as operator:
             await edge.bridge.share(COUNTS).ready(WAIT_S)
-            event = await routes._latest_event(operator, (await describe_route(operator, COUNTS.text))[0])
-            assert event is not None and event.value == 7 and event.time < stopped_ns
+            event = await routes._stored_event(operator, COUNTS.text, None, None)
+            assert isinstance(event, QueriedEvent) and event.value == 7 and event.time < stopped_ns
+
+
+async def test_the_command_for_a_stored_value_asks_no_device(simulated_mesh: SimulatedMesh) -> None:
+    edge = await simulated_mesh.start("edge")
+    load = route("edge", "press", "load", schema=Schema.int(), retention="7d")
+    await edge.publish(load, 40, until="broker")
+    with patch.object(Inspector, "rows", side_effect=AssertionError("it has asked the nodes")):
+        assert " 40 " in (await simulated_mesh.command(f"route latest {load.text}")).out
 
 
 @pytest.mark.real_server("it runs commands, which need a real socket")

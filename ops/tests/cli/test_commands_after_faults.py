@@ -49,7 +49,7 @@ async def test_the_latest_stored_event_needs_no_producer(simulated_mesh: Simulat
     simulated_mesh.kill("line")
     await simulated_mesh.advance("60s")
     latest = await simulated_mesh.command(f"route latest {RATIO.text}", check=False)
-    assert " 0.5 " in latest.out and "no response from line" in latest.out
+    assert " 0.5 " in latest.out and "no response" not in latest.out
     assert latest.code == 0
     assert (await simulated_mesh.command(f"route latest {RATIO.text} --key none", check=False)).code == 1
 

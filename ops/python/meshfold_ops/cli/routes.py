@@ -17,6 +17,7 @@ from meshfold_core.errors import (
     ConfigError,
     EncodeError,
     GrantDenied,
+    MeshfoldError,
     NoQuorum,
     NotLeader,
     SchemaMismatch,
@@ -178,12 +179,32 @@ def _route_lines(route: MeshRoute, shown: _Shown) -> list[str]:
     ]
 
 
-async def _latest_event(
-    node: Node, route: MeshRoute, device: str | None = None, key: str | None = None
+async def _stored_event(
+    node: Node, text: str, device: str | None, key: str | None
+) -> QueriedEvent | MeshfoldError | None:
+    """Return the latest event in the store, or an error that the memory of a node can make up for."""
+    try:
+        declared = await declaration_for_reading(node, Address.parse(text))
+    except MeshfoldError as error:
+        if not error.retryable:
+            raise
+        # Without the voters it is unknown whether the store has an event, so "no event" would be wrong.
+        return error
+    if declared is None or declared.storage == "live":
+        return None
+    # The memory of an owner can have a value that a later one, or a higher token, has replaced.
+    try:
+        events = await latest_stored(node, declared.route(), device, key)
+    except SchemaMismatch as error:
+        # Only the owners can decode it.
+        return error
+    return msgspec.convert(queried_event(events[-1]), QueriedEvent) if events else None
+
+
+async def _event_in_memory(
+    node: Node, route: MeshRoute, device: str | None, key: str | None
 ) -> QueriedEvent | None:
-    """Return the latest event from the store, or else from the owners, or else from a node that reads the
-    route.
-    """
+    """Return the latest event of the owners, or else that of a reader, unless the route is durable."""
 
     async def fetch(*names: str) -> QueriedEvent | None:
         responses = await all_of(
@@ -193,26 +214,10 @@ async def _latest_event(
         events = (response.event for response in responses if response.event is not None)
         return max(events, key=lambda event: (event.time, event.seq), default=None)
 
-    async def fetch_from_memory() -> QueriedEvent | None:
-        return await fetch(*route.owners) or (await fetch(route.node) if route.node else None)
-
-    if route.storage == "live":
-        return await fetch_from_memory()
-    if route.storage is None and (event := await fetch_from_memory()):
-        return event
-    # Without the voters it is unknown whether the store has an event, so "no event" would be wrong.
-    declared = await declaration_for_reading(node, Address.parse(route.address))
-    if declared is None or declared.storage == "live":
-        return None
-    # The memory of an owner can have a value that a later one, or a higher token, has replaced.
-    try:
-        events = await latest_stored(node, declared.route(), device, key)
-    except SchemaMismatch:
-        # Only the owners can decode it.
-        if event := await fetch(*route.owners):
-            return event
-        raise
-    return msgspec.convert(queried_event(events[-1]), QueriedEvent) if events else await fetch(*route.owners)
+    event = await fetch(*route.owners)
+    return (
+        await fetch(route.node) if event is None and route.node and route.storage in (None, "live") else event
+    )
 
 
 def _catalog_line(route: MeshRoute) -> str:
@@ -381,8 +386,14 @@ def latest(call: Invocation, route: RouteText, device: DeviceFilter = None, key:
     Address.parse(route)
 
     async def operation(node: Node) -> tuple[QueriedEvent | None, tuple[str, ...], bool]:
+        # Only the last step contacts the devices, which may be on metered connections.
+        stored = await _stored_event(node, route, device, key)
+        if isinstance(stored, QueriedEvent):
+            return stored, (), True
         described, silent = await describe_route(node, route)
-        event = await _latest_event(node, described, device, key)
+        event = await _event_in_memory(node, described, device, key)
+        if event is None and stored is not None and described.storage != "live":
+            raise stored
         if described.owners or not silent:
             return event, (), True
         return event, silent, described.storage not in (None, "live")
