@@ -13,7 +13,7 @@ import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Role, Usage
 from benchmarks.workloads.kiln import KEYS, Reading, reading
 
-__all__ = ("measure",)
+__all__ = ("BATCH", "KEY", "READINGS", "STEP_NS", "Plant", "measure", "peak_mib")
 
 READINGS: Final = mf.route("plant/kilns/readings", Reading, retention="7d", retention_bytes=4 << 30)
 KEY: Final = "kiln-7"
@@ -22,7 +22,8 @@ STEP_NS: Final = 10**9 // KEYS
 MIB: Final = 2**20
 
 
-def _peak_mib(role: Role) -> float:
+def peak_mib(role: Role) -> float:
+    """Return the most memory that a process has had."""
     status = Path(f"/proc/{role.process.pid}/status").read_text()
     return int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) / 1024
 
@@ -117,10 +118,10 @@ def _run(bench: Bench, role: Role, events: int, hour: int, event_id: str) -> tup
         "one event by id": query(1, "by_id", event_id, events // 2),
         "one key of 100": query(events // KEYS, "by_key"),
     }
-    peak_mib = _peak_mib(role)
+    memory_mib = peak_mib(role)
     usages["latest of each key"] = query(KEYS, "latest")
     usages["one hour"] = query(hour, "by_time", events // 2, hour)
-    return usages, peak_mib
+    return usages, memory_mib
 
 
 def measure(*, quick: bool) -> list[Comparison]:
