@@ -623,6 +623,56 @@ class StageInfo:
     @property
     def keeps_device(self) -> bool:
         """whether its results have the devices of their inputs"""
+    @property
+    def traits(self) -> StageTraits: ...
+
+@final
+class StageTraits:
+    """What a stage says about itself; see `core/src/operator/traits.rs`. 2**63 - 1 ns stands for no limit."""
+
+    keeps: Final[
+        Literal[
+            "nothing",
+            "progress",
+            "previous",
+            "period",
+            "delay",
+            "window",
+            "session",
+            "count",
+            "interval",
+            "table",
+            "latest",
+            "sorted",
+            "all",
+            "clocked",
+        ]
+    ]
+    values: Final[Literal["input", "merged", "joined", "aggregated", "other"]]
+    broadcast: Final[Literal["never", "further", "all"]]
+    reads: Final[tuple[Literal["condition", "key", "number", "whole"], str | None] | None]
+    span_ns: Final[int]
+    lookback_ns: Final[int]
+    usual_reach_ns: Final[int]
+    lookahead_ns: Final[int]
+    is_stateless: Final[bool]
+    is_plain: Final[bool]
+    #: whether it has windows or sessions of event time
+    is_event_window: Final[bool]
+    #: whether its state grows while an origin is behind
+    waits_for_origins: Final[bool]
+    #: whether it takes the event time from the values
+    sets_time: Final[bool]
+    #: whether it is a `key_by`
+    sets_key: Final[bool]
+    shares_keys: Final[bool]
+    #: whether the value of an item decides if it passes
+    selects: Final[bool]
+    takes_provisional: Final[bool]
+    #: whether it is a `Pipeline.results`
+    chooses_results: Final[bool]
+    #: whether it drops events instead of making their producers wait
+    never_blocks: Final[bool]
 
 @final
 class InputInfo:
@@ -754,7 +804,7 @@ def install_operator(
     observer: Callable[[Any], Any] | None,
 ) -> int: ...
 def operators(graph: GraphBase) -> list[OperatorInfo]: ...
-def check_stage(kind: str, config: str) -> str | None: ...
+def stage_traits(kind: str, config: str) -> StageTraits: ...
 def settle_template(
     graph: GraphBase, id: int, verdict: str, pause: int = 0, failure: str | None = None
 ) -> None: ...

@@ -12,12 +12,11 @@ use crate::event::EventId;
 use crate::gap::Cause;
 use crate::hash::digest;
 use crate::item::{Position, Record};
-use crate::operator::flow::{Flow, Keying, Updates, keeps_window, may_drop, selects};
-use crate::operator::gap_effect::GapEffect;
 use crate::operator::input_gaps::InputGaps;
 use crate::operator::progress_tracker::ProgressTracker;
+use crate::operator::traits::{Drops, Expiry, Flow, Keeps, Keying, Traits, Updates, Values};
 use crate::operator::watermark::Beat;
-use crate::operator::{self, Lead, Operator, Out, expiry};
+use crate::operator::{self, Lead, Operator, Out};
 use crate::progress::{News, Progress};
 use crate::registry::DROP_REASONS;
 use crate::registry::STATE_PARTIAL;
@@ -105,31 +104,15 @@ pub(crate) enum Run {
     Foreign(usize),
 }
 
-#[allow(
-    clippy::struct_excessive_bools,
-    reason = "independent properties of its kind"
-)]
 pub(crate) struct Stage {
     pub(crate) kind: String,
     /// The configuration as JSON.
     pub(crate) with: Box<str>,
     pub(crate) run: Run,
-    /// Whether the stage may wait for time.
-    pub(crate) timed: bool,
-    /// Whether the stage gets events instead of their values.
-    pub(crate) takes_events: bool,
-    pub(crate) flow: Flow,
-    /// Whether it takes progress to expire its keys, and passes it on itself as `flow` says.
-    expires: bool,
-    updates: Updates,
-    keeps_window: bool,
-    may_drop: bool,
-    /// By port.
-    keying: Vec<Keying>,
+    pub(crate) traits: Traits,
     /// The port whose gaps taint its state.
     gap_port: Option<usize>,
     pub(crate) gaps: InputGaps,
-    selects: bool,
     /// Whether it or a later stage has to know of the items for which it fails.
     pub(crate) wants_gaps: bool,
     /// How often the later stages want to hear of progress.
@@ -234,8 +217,8 @@ pub struct StageDescription {
     pub with: String,
     /// Current metrics.
     pub gauges: Vec<(&'static str, u64)>,
-    /// Whether its results have the devices of their inputs.
-    pub keeps_device: bool,
+    /// What it says about itself.
+    pub traits: Traits,
 }
 
 impl Node {
@@ -271,7 +254,9 @@ impl Node {
         }
         let mut sides = Vec::with_capacity(spec.sides.len());
         for side in &spec.sides {
-            let names = stages.get(side.stage).map_or(&[][..], Stage::sides);
+            let names = stages
+                .get(side.stage)
+                .map_or(&[][..], |stage| stage.traits.sides);
             let Some(place) = names.iter().position(|name| *name == side.side) else {
                 return wrong(format!("{} has no output {}", spec.name, side.side));
             };
@@ -280,9 +265,7 @@ impl Node {
                 operator.connect_side();
             }
         }
-        let boundary = stages
-            .iter()
-            .any(|stage| matches!(&stage.run, Run::Native(operator) if operator.boundary()));
+        let boundary = stages.iter().any(|stage| stage.traits.boundary);
         Ok(Self {
             name: spec.name.as_str().into(),
             label: spec.label.as_str().into(),
@@ -329,17 +312,18 @@ impl Node {
 
     /// Return the operators that may wait for time.
     pub(crate) fn timed(&self) -> impl Iterator<Item = (usize, &dyn Operator)> + '_ {
-        self.native().filter(|(place, _)| self.stages[*place].timed)
+        self.native()
+            .filter(|(place, _)| self.stages[*place].traits.timed)
     }
 
     /// Whether a stage gets events instead of their values.
     pub(crate) fn takes_events(&self) -> bool {
-        self.stages.iter().any(|stage| stage.takes_events)
+        self.stages.iter().any(|stage| stage.traits.takes_events)
     }
 
     /// Whether a stage sends items back to an earlier one, so that they must pass one by one.
     pub(crate) fn has_feedback(&self) -> bool {
-        self.stages.iter().any(|stage| stage.kind == "with_time")
+        self.stages.iter().any(|stage| stage.traits.has_feedback)
     }
 
     /// Tell each stage what the later ones need. `beat_of` returns that for the readers of a route.
@@ -354,8 +338,8 @@ impl Node {
         // Other stages may be added and removed without a loss of state.
         let mut number = 0_u8;
         for stage in self.stages.iter_mut().rev() {
-            number += u8::from(stage.flow == Flow::Take);
-            if stage.has_side_results() {
+            number += u8::from(stage.traits.flow == Flow::Take);
+            if stage.traits.has_side_results {
                 let sides = self.sides.iter().filter_map(|side| beat_of(side.2));
                 beat = sides.reduce(Beat::with);
             }
@@ -369,7 +353,7 @@ impl Node {
             stage.later = beat;
             beat = stage.beat_at(0);
             stage.wants_gaps = beat.is_some();
-            takes_provisional = match stage.updates {
+            takes_provisional = match stage.traits.updates {
                 Updates::Pass | Updates::Replace => takes_provisional,
                 other => other == Updates::Choose,
             };
@@ -377,12 +361,13 @@ impl Node {
         // Behind a tracker and a stage with watermarks, the progress travels besides the items already.
         let mut is_tracked = false;
         for stage in &mut self.stages {
-            is_tracked &= stage.kind != "union";
-            let passes = matches!(stage.flow, Flow::Pass | Flow::Fork);
-            let is_needed = passes && stage.may_drop && !is_tracked;
+            is_tracked &= stage.traits.values != Values::Merged;
+            let passes = matches!(stage.traits.flow, Flow::Pass | Flow::Fork);
+            let may_drop = stage.traits.drops != Drops::Never;
+            let is_needed = passes && may_drop && !is_tracked;
             let beat = stage.later.filter(|beat| is_needed && *beat != Beat::NEVER);
             stage.progress_tracker = beat.map(ProgressTracker::new);
-            is_tracked = stage.flow == Flow::Take || (passes && (is_tracked || stage.may_drop));
+            is_tracked = stage.traits.flow == Flow::Take || (passes && (is_tracked || may_drop));
         }
     }
 
@@ -422,54 +407,44 @@ impl Node {
     }
 }
 
+impl StageSpec {
+    /// Create its operator, if it is no callback.
+    fn run(&self) -> Result<(Run, Traits), BuildError> {
+        if self.kind == "foreign" {
+            return Ok((
+                Run::Foreign(self.function),
+                Traits::of_functions(&self.with),
+            ));
+        }
+        let operator = operator::build(&self.kind, &self.with)?;
+        let traits = operator.traits();
+        Ok((Run::Native(operator), traits))
+    }
+
+    /// Return the traits that the stage will have.
+    pub fn traits(&self) -> Result<Traits, BuildError> {
+        Ok(self.run()?.1)
+    }
+}
+
 impl Stage {
     fn build(stage: &StageSpec) -> Result<Self, BuildError> {
-        let mut run = if stage.kind == "foreign" {
-            Run::Foreign(stage.function)
-        } else {
-            Run::Native(operator::build(&stage.kind, &stage.with)?)
-        };
-        let timed = matches!(&run, Run::Native(operator) if operator.timed());
-        let takes_events = matches!(&run, Run::Native(operator) if operator.takes_events());
-        let ports = match &run {
-            Run::Native(operator) => operator.ports().len(),
-            Run::Foreign(_) => 1,
-        };
-        let Some(flow) = Flow::of(&stage.kind, &stage.with, ports, takes_events) else {
-            return Err(BuildError(format!(
-                "{} does not declare what it does to watermarks",
-                stage.kind
-            )));
-        };
-        let effects = (0..ports).map(|port| GapEffect::of(&stage.kind, &stage.with, port));
-        let Some(effects) = effects.collect() else {
-            return Err(BuildError(format!(
-                "{} does not declare what a gap does to its state",
-                stage.kind
-            )));
-        };
-        let gap_port = match &mut run {
-            Run::Native(operator) => (0..ports).find(|port| operator.state_gaps(*port).is_some()),
-            Run::Foreign(_) => None,
+        let (mut run, traits) = stage.run()?;
+        let (gap_port, is_inbox) = match &mut run {
+            Run::Native(operator) => (
+                (0..traits.ports.len()).find(|port| operator.state_gaps(*port).is_some()),
+                operator.inbox().is_some(),
+            ),
+            Run::Foreign(_) => (None, false),
         };
         Ok(Self {
-            keying: (0..ports)
-                .map(|port| Keying::of(&stage.kind, &stage.with, port))
-                .collect(),
-            gap_port,
-            gaps: InputGaps::new(effects, stage.kind == "inbox"),
-            wants_gaps: false,
-            selects: selects(&stage.kind, &stage.with),
             kind: stage.kind.clone(),
             with: stage.with.to_string().into(),
             run,
-            timed,
-            takes_events,
-            flow,
-            expires: expiry::applies(&stage.kind, &stage.with),
-            updates: Updates::of(&stage.kind, &stage.with),
-            keeps_window: keeps_window(&stage.kind, &stage.with),
-            may_drop: may_drop(&stage.kind, &stage.with),
+            gap_port,
+            gaps: InputGaps::new(&traits, is_inbox),
+            traits,
+            wants_gaps: false,
             later: None,
             progress_tracker: None,
         })
@@ -477,7 +452,7 @@ impl Stage {
 
     /// Whether its operator gets the progress of origins.
     pub(crate) fn takes_progress(&self) -> bool {
-        self.flow == Flow::Take || self.expires
+        self.traits.flow == Flow::Take || self.traits.expiry == Expiry::Active
     }
 
     fn beat_at(&self, port: usize) -> Option<Beat> {
@@ -485,7 +460,7 @@ impl Stage {
             Run::Native(operator) if self.takes_progress() => operator.beat_of(port),
             _ => None,
         };
-        let passed = match self.flow {
+        let passed = match self.traits.flow {
             Flow::Take => None,
             Flow::Pass => self.later.filter(|_| port == 0),
             Flow::Combine | Flow::Fork => self.later,
@@ -503,7 +478,7 @@ impl Stage {
         if let News::Gap(gap) = &mut progress.news {
             // A rebuilt filter, such as `deadband`, takes a key without retained events for a new one.
             let is_recorded = if gap.cause == Cause::Rebuild && progress.origin.is_local() {
-                self.kind != "with_key"
+                self.traits.keeps != Keeps::Previous
             } else {
                 out.is_durable()
             };
@@ -511,9 +486,9 @@ impl Stage {
                 self.gaps.set(port, progress.origin.writer(), gap);
             }
         }
-        self.flow.adjust(&mut progress.news, out);
+        self.traits.flow.adjust(&mut progress.news, out);
         if let News::Gap(gap) = &mut progress.news {
-            self.keying.get(port).inspect(|keying| keying.adjust(gap));
+            self.traits.keying_of(port).adjust(gap);
             if let Run::Native(operator) = &mut self.run
                 && let Some(gaps) = operator.state_gaps(port)
                 // Only a consumer can accept a loss. Elsewhere, one lost frame would taint a state for ever.
@@ -523,8 +498,7 @@ impl Stage {
             }
         }
         if let News::Outage(outage) = &mut progress.news {
-            (self.keying.get(port))
-                .inspect(|keying| keying.adjust_outage(progress.origin.writer(), outage));
+            (self.traits.keying_of(port)).adjust_outage(progress.origin.writer(), outage);
             if let Run::Native(operator) = &mut self.run {
                 operator.on_outage(progress.origin.writer(), outage);
             }
@@ -542,13 +516,13 @@ impl Stage {
         }
         let is_promise = progress.news.is_promise();
         let holds = |test: fn(&dyn Operator) -> bool| matches!(&self.run, Run::Native(it) if test(it.as_ref()));
-        let is_queued = self.has_side_results() || holds(|it| it.boundary());
-        match (self.flow, &progress.news) {
+        let is_queued = self.traits.has_side_results || self.traits.boundary;
+        match (self.traits.flow, &progress.news) {
             _ if self.takes_progress() => Hop::Take,
             (Flow::Pass, _) if port > 0 => Hop::Stop,
             (Flow::Fork, _) if is_promise && holds(|it| it.backlog().is_some()) => Hop::Stop,
             (Flow::Fork, _) => Hop::Sides,
-            _ if is_promise && !self.flow.keeps_promises(out) => Hop::Stop,
+            _ if is_promise && !self.traits.flow.keeps_promises(out) => Hop::Stop,
             // These would overtake the items in its queue.
             (
                 _,
@@ -559,7 +533,7 @@ impl Stage {
                 | News::Missing(_),
             ) if is_queued => Hop::Stop,
             (_, News::Clock { .. }) if holds(|it| it.busy()) => Hop::Stop,
-            _ if self.has_side_results() => Hop::Sides,
+            _ if self.traits.has_side_results => Hop::Sides,
             _ => Hop::Next,
         }
     }
@@ -574,15 +548,10 @@ impl Stage {
     #[inline]
     pub(crate) fn gap_behind(&self, item: &Record) -> Option<Progress> {
         let is_needed = item.taints & STATE_PARTIAL != 0
-            && self.selects
+            && (self.traits.drops == Drops::ByValue || self.traits.keying_of(0) != Keying::Same)
             && self.wants_gaps
             && !item.is_provisional;
         is_needed.then(|| item.missing_result())
-    }
-
-    /// Whether it is an actor or a connection, whose results leave by its side outputs.
-    pub(crate) fn has_side_results(&self) -> bool {
-        matches!(self.kind.as_str(), "connection" | "inbox" | "template")
     }
 
     /// Whether it needs the gaps of durable inputs.
@@ -598,24 +567,21 @@ impl Stage {
     /// Prepare an item that enters the stage. Returns false if it is a provisional result that the stage does not take.
     #[inline]
     pub(crate) fn admits(&self, item: &mut Record, out: &Out) -> bool {
-        if item.result != 0 && self.updates == Updates::Never {
+        if item.result != 0 && !self.traits.updates.takes_provisional() {
             if item.is_provisional {
                 return false;
             }
             item.result = 0;
         }
-        if item.lineage.context.is_some() && !self.keeps_window {
+        if item.lineage.context.is_some() && self.traits.updates == Updates::Combine {
             item.lineage.leave_window();
         }
-        self.flow.enter(item, out);
+        self.traits.flow.enter(item, out);
         true
     }
 
     fn ports(&self) -> usize {
-        match &self.run {
-            Run::Native(operator) => operator.ports().len(),
-            Run::Foreign(_) => 1,
-        }
+        self.traits.ports.len()
     }
 
     /// How many events of a port may wait in the stage. None: no limit.
@@ -627,21 +593,7 @@ impl Stage {
     }
 
     pub(crate) fn port(&self, port: usize) -> &'static str {
-        match &self.run {
-            Run::Native(operator) => operator.ports().get(port).copied().unwrap_or("in"),
-            Run::Foreign(_) => "in",
-        }
-    }
-
-    pub(crate) fn sides(&self) -> &'static [&'static str] {
-        match &self.run {
-            Run::Native(operator) => operator.sides(),
-            Run::Foreign(_) => &[],
-        }
-    }
-
-    pub(crate) fn keeps_device(&self) -> bool {
-        (self.keying.iter()).all(|keying| matches!(keying, Keying::Same | Keying::PerDevice))
+        self.traits.ports.get(port).copied().unwrap_or("in")
     }
 
     pub(crate) fn gauges(&self) -> Vec<(&'static str, u64)> {

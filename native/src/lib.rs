@@ -54,6 +54,7 @@ mod savepoint;
 mod sealing;
 mod spans;
 mod spare;
+mod stage_traits;
 mod stamps;
 mod stored_frames;
 mod stores;
@@ -153,9 +154,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::many::publish_all;
     #[pymodule_export]
-    use crate::nodes::{
-        check_stage, install_operator, keep_transcript, operators, run_timers, transcript,
-    };
+    use crate::nodes::{install_operator, keep_transcript, operators, run_timers, transcript};
     #[pymodule_export]
     use crate::noise::{NoiseHandshake, NoiseSession};
     #[pymodule_export]
@@ -182,7 +181,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::rows::{
         CreditRow, EdgeCounters, EdgeInfo, InputInfo, OperatorInfo, OutputInfo, ProducerInfo,
-        StageInfo,
+        StageInfo, StageTraits,
     };
     #[pymodule_export]
     use crate::saved_state::{
@@ -200,6 +199,8 @@ mod meshfold_native {
         event_span, trace_bridge, trace_bridging, trace_counts, trace_event, trace_ignored,
         trace_start, trace_stop, trace_take,
     };
+    #[pymodule_export]
+    use crate::stage_traits::stage_traits;
     #[pymodule_export]
     use crate::stored_frames::{OpenedFrames, WriterKeys, link_to, verify_frame};
     #[pymodule_export]

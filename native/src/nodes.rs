@@ -11,7 +11,7 @@ use crate::convert::{cycle, reasons};
 use crate::errors::error;
 use crate::graph::GraphBase;
 use crate::route::RouteBase;
-use crate::rows::{InputInfo, OperatorInfo, OutputInfo, StageInfo};
+use crate::rows::{InputInfo, OperatorInfo, OutputInfo, StageInfo, StageTraits};
 use crate::turn::closed;
 
 impl GraphBase {
@@ -107,7 +107,8 @@ fn describe(py: Python<'_>, graph: &GraphBase, node: Description) -> PyResult<Op
                 .unwrap_or_else(|_| PyDict::new(py))
                 .unbind(),
             gauges: gauges.unbind(),
-            keeps_device: stage.keeps_device,
+            keeps_device: stage.traits.keeps_device(),
+            traits: Py::new(py, StageTraits::from(&stage.traits))?,
         });
     }
     let input = |(at, stage, port): &(usize, usize, &str)| {
@@ -176,17 +177,6 @@ pub(crate) fn install_operator(
     observer: Option<Py<PyAny>>,
 ) -> PyResult<u32> {
     graph.install_node(py, spec, &routes, functions, observer)
-}
-
-/// Return why the engine would refuse a stage with this JSON configuration, or None.
-#[pyfunction]
-pub(crate) fn check_stage(kind: &str, config: &str) -> Option<String> {
-    match serde_json::from_str(config) {
-        Ok(config) => meshfold_core::operator::build(kind, &config)
-            .err()
-            .map(|why| why.0),
-        Err(why) => Some(why.to_string()),
-    }
 }
 
 /// Start or pause the timers of an operator. After starting them, call `advance`.

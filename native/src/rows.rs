@@ -94,6 +94,32 @@ row! {
         gauges: Py<PyDict>,
         /// whether its results have the devices of their inputs
         keeps_device: bool,
+        traits: Py<StageTraits>,
+    }
+}
+
+row! {
+    /// What a stage says about itself. See `meshfold_core::operator::traits`.
+    StageTraits {
+        keeps: String,
+        values: String,
+        broadcast: String,
+        reads: Option<(String, Option<&'static str>)>,
+        span_ns: i64,
+        lookback_ns: i64,
+        usual_reach_ns: i64,
+        lookahead_ns: i64,
+        is_stateless: bool,
+        is_plain: bool,
+        is_event_window: bool,
+        waits_for_origins: bool,
+        sets_time: bool,
+        sets_key: bool,
+        shares_keys: bool,
+        selects: bool,
+        takes_provisional: bool,
+        chooses_results: bool,
+        never_blocks: bool,
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::chunk::{Batch, Mark};
 use crate::node::{self, Hop};
 use crate::operator::Out;
-use crate::operator::flow::Flow;
+use crate::operator::traits::Flow;
 
 /// Return what enters a stage of the batches of a port.
 pub(super) fn admitted(
@@ -35,7 +35,10 @@ pub(super) fn admitted(
     batches.retain_mut(|batch| {
         if let Batch::Chunk(chunk) = batch
             && chunk.keys.is_some()
-            && matches!(stage.flow, Flow::Merge | Flow::Combine | Flow::Retime)
+            && matches!(
+                stage.traits.flow,
+                Flow::Merge | Flow::Combine | Flow::Retime
+            )
         {
             *batch = Batch::Items(chunk.items());
         }

@@ -9,34 +9,16 @@ use std::collections::HashSet;
 use super::{Engine, Kind};
 use crate::event::EventId;
 use crate::node::{Node, Sink};
-use crate::operator::flow::Flow;
 
 /// Number of failures kept until the caller takes them. All are counted.
 const FAILURES_MAX: usize = 256;
-
-/// The stages that collect. So does a `window_count` with a trigger.
-const COLLECTING: &[&str] = &[
-    "coalesce",
-    "debounce",
-    "hysteresis_delay",
-    "key_results",
-    "left_join",
-    "sample",
-    "silent_for",
-    "sort",
-    "window_session",
-    "window_time",
-];
 
 /// As the stage of a failure: behind all stages.
 pub(super) const AT_END: usize = usize::MAX;
 
 /// Whether a stage from `first` on, and before `end`, collects.
 fn collects(node: &Node, first: usize, end: usize) -> bool {
-    node.stages.iter().take(end).skip(first).any(|stage| {
-        COLLECTING.contains(&stage.kind.as_str())
-            || (stage.kind == "window_count" && stage.flow != Flow::Pass)
-    })
+    (node.stages.iter().take(end).skip(first)).any(|stage| stage.traits.collects)
 }
 
 /// Add to the message of a failure which result it is about.

@@ -10,6 +10,7 @@ use crate::event::{Event, EventId};
 use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Cause, Gap, Scope};
 use crate::item::{Item, Position};
 use crate::node::{Hop, Sink};
+use crate::operator::traits::Keeps;
 use crate::operator::watermark::{Beat, Waiting};
 use crate::operator::{Announcer, Operator, Out, ProducerFaults};
 use crate::origin::{Origin, WriterId};
@@ -217,7 +218,7 @@ impl Engine {
             && !gaps.is_empty()
         {
             gaps.taint(operator, &mut self.out);
-            if node.stages[stage].has_side_results() {
+            if node.stages[stage].traits.has_side_results {
                 for (_, progress) in std::mem::take(&mut self.out.progress) {
                     self.pass_to_sides(id, &progress);
                 }
@@ -316,7 +317,7 @@ impl Engine {
                 && node
                     .stages
                     .get(stage)
-                    .is_some_and(|it| it.kind == "lookup_join")
+                    .is_some_and(|it| it.traits.keeps == Keeps::Table)
                 && let Some(operator) = node.operator(stage)
             {
                 has_lookups = true;

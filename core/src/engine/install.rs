@@ -235,7 +235,7 @@ impl Engine {
             kind: stage.kind.clone(),
             with: stage.with.to_string(),
             gauges: stage.gauges(),
-            keeps_device: stage.keeps_device(),
+            traits: stage.traits.clone(),
         };
         let inputs = node.inputs.iter().map(|(edge, stage, port)| {
             let name = node
@@ -247,7 +247,7 @@ impl Engine {
         let sides = node
             .sides
             .iter()
-            .map(|(stage, side, route)| (*stage, node.stages[*stage].sides()[*side], *route));
+            .map(|(stage, side, route)| (*stage, node.stages[*stage].traits.sides[*side], *route));
         Description {
             id,
             name: node.name.clone(),

@@ -350,7 +350,11 @@ impl Engine {
                 };
                 node.entered = event.id();
                 let codec = self.routes[route].codec;
-                let value = if node.stages.get(stage).is_some_and(|at| at.takes_events) {
+                let value = if node
+                    .stages
+                    .get(stage)
+                    .is_some_and(|at| at.traits.takes_events)
+                {
                     Value::Event(event.clone(), codec, route as u32)
                 } else {
                     Value::of(event, codec, route)
@@ -472,7 +476,7 @@ impl Engine {
                     load,
                 });
             }
-            let (timed, position) = (at.timed, at.position_of(&item));
+            let (timed, position) = (at.traits.timed, at.position_of(&item));
             let operator = match &mut at.run {
                 Run::Foreign(function) => {
                     let function = Some(*function);

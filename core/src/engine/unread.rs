@@ -108,7 +108,11 @@ impl Engine {
         };
         let (reader, codec) = (self.nodes.get_mut(&node)?, self.routes[edge.route].codec);
         reader.entered = lightweight.id;
-        let value = if !reader.stages.get(stage).is_some_and(|at| at.takes_events) {
+        let value = if !reader
+            .stages
+            .get(stage)
+            .is_some_and(|at| at.traits.takes_events)
+        {
             Value::decode(codec, Some(&lightweight.payload), edge.route)
         } else if reader.stages[stage].gaps.is_empty()
             && lightweight.taints & crate::registry::STATE_PARTIAL == 0

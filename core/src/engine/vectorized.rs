@@ -415,7 +415,7 @@ impl Engine {
             let Some(node) = self.nodes.get_mut(&at.0) else {
                 break;
             };
-            let timed = node.stages.get(at.1).is_some_and(|stage| stage.timed);
+            let timed = (node.stages.get(at.1)).is_some_and(|stage| stage.traits.timed);
             let takes_marks = (node.stages.get(at.1)).is_some_and(node::Stage::takes_progress);
             let wants_gaps = node.stages.get(at.1).is_some_and(|stage| stage.wants_gaps);
             let Some((operator, gaps)) = node.operator_with_gaps(at.1) else {

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::traits::{Keeps, Traits, Updates, Values};
 use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Operator, Out, ROUTE_WRITERS, Table, load, save};
 use crate::event::Tag;
@@ -274,8 +275,12 @@ impl Announcer {
 }
 
 impl Operator for Announcer {
-    fn takes_events(&self) -> bool {
-        true
+    fn traits(&self) -> Traits {
+        Traits {
+            takes_events: true,
+            updates: Updates::Choose,
+            ..Traits::on_event_time(Keeps::Progress, Values::Other)
+        }
     }
 
     fn beat_of(&self, _port: usize) -> Option<Beat> {

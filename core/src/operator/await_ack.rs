@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::traits::{Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::EventId;
 use crate::format_level::FormatLevel;
@@ -52,8 +53,12 @@ impl AwaitAck {
 }
 
 impl Operator for AwaitAck {
-    fn ports(&self) -> &'static [&'static str] {
-        &["in", "ack", "sent"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &["in", "ack", "sent"],
+            boundary: true,
+            ..Traits::delaying(Keeps::Clocked, Values::Other)
+        }
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -91,10 +96,6 @@ impl Operator for AwaitAck {
         }
         out.hold(&item);
         self.state.held.push_back(item);
-    }
-
-    fn boundary(&self) -> bool {
-        true
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

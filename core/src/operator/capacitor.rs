@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::traits::{Keeps, Traits, Values};
 use super::{BuildError, Chunk, Item, Operator, Out, Ran, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::registry::{DELIVERY_COALESCED, DELIVERY_DROPPED, DropReason, Overflow};
@@ -119,12 +120,12 @@ impl Capacitor {
 }
 
 impl Operator for Capacitor {
-    fn ports(&self) -> &'static [&'static str] {
-        &["in", "demand"]
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &["upstream", "rejected"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &["in", "demand"],
+            sides: &["upstream", "rejected"],
+            ..Traits::delaying(Keeps::All, Values::Input)
+        }
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {

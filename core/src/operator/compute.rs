@@ -6,6 +6,7 @@ use serde_json::Value as Config;
 use super::fold::{Aggregate, Fold, Missing};
 use super::keyed::{Keyed, keys_default};
 use super::trail::Trail;
+use super::traits::{Drops, Expiry, Flow, GapEffect, Keeps, Keying, Traits, Updates, Use, Values};
 use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, StateGaps, Table, config};
 use crate::expr::{Expr, Fault};
 use crate::key::FullKey;
@@ -66,6 +67,13 @@ impl Map {
 }
 
 impl Operator for Map {
+    fn traits(&self) -> Traits {
+        Traits {
+            is_plain: true,
+            ..Traits::stateless(Values::Other)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         match self.value(&item) {
             Ok(value) => {
@@ -97,6 +105,16 @@ impl Operator for Map {
 }
 
 impl Operator for Filter {
+    fn traits(&self) -> Traits {
+        Traits {
+            drops: Drops::ByValue,
+            updates: Updates::Final,
+            reads: Some((Use::Condition, Some("expr"))),
+            is_plain: true,
+            ..Traits::stateless(Values::Input)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, item: Item, out: &mut Out) {
         match self.0.holds(&item) {
             Ok(true) => out.emit(item),
@@ -157,6 +175,20 @@ pub(super) fn set_key(by: &Expr, item: &mut Item, per_device: bool) -> Result<()
 }
 
 impl Operator for Key {
+    fn traits(&self) -> Traits {
+        let keying = if self.per_device {
+            Keying::PerDevice
+        } else {
+            Keying::by(&self.expr)
+        };
+        Traits {
+            keying: vec![keying],
+            regroups: true,
+            reads: Some((Use::Key, Some("expr"))),
+            ..Traits::stateless(Values::Input)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         match set_key(&self.expr, &mut item, self.per_device) {
             Ok(()) => out.emit(item),
@@ -194,6 +226,11 @@ impl Keys {
             .map(Expr::compile)
             .collect::<Result<_, _>>()
             .map(Self)
+    }
+
+    /// Return `Traits::keying`.
+    pub(super) fn keying(&self) -> Vec<Keying> {
+        self.0.iter().map(Keying::by).collect()
     }
 
     /// Whether the items keep their own keys.
@@ -287,6 +324,14 @@ pub(super) fn rolling(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Operator for Rolling {
+    fn traits(&self) -> Traits {
+        Traits {
+            drops: Drops::Never,
+            expiry: Expiry::Keys,
+            ..Traits::new(Keeps::All, Flow::Pass, GapEffect::Own, Values::Aggregated)
+        }
+    }
+
     fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
         (port == 0).then_some(&mut self.gaps)
     }

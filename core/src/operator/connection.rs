@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::traits::{Keeps, Traits, Updates, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::EventId;
 use crate::format_level::FormatLevel;
@@ -50,21 +51,20 @@ impl Connection {
 }
 
 impl Operator for Connection {
-    fn sides(&self) -> &'static [&'static str] {
-        &["out"]
-    }
-
-    fn takes_events(&self) -> bool {
-        true
+    fn traits(&self) -> Traits {
+        Traits {
+            sides: &["out"],
+            takes_events: true,
+            boundary: true,
+            has_side_results: true,
+            updates: Updates::Final,
+            ..Traits::delaying(Keeps::Nothing, Values::Other)
+        }
     }
 
     fn window(&self, _port: usize) -> Option<usize> {
         let settings = &self.settings;
         settings.overflow.keeps().then_some(settings.capacity)
-    }
-
-    fn boundary(&self) -> bool {
-        true
     }
 
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {

@@ -4,6 +4,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
+use super::traits::{Drops, Expiry, Flow, GapEffect, Keeps, Traits, Updates, Use, Values};
 use super::{BuildError, Chunk, Item, Operator, Out, Ran, StateGaps, Table, config};
 use crate::key::FullKey;
 use crate::registry::DropReason;
@@ -31,6 +32,16 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Operator for Distinct {
+    fn traits(&self) -> Traits {
+        Traits {
+            drops: Drops::ByValue,
+            updates: Updates::Final,
+            reads: Some((Use::Whole, None)),
+            expiry: Expiry::Keys,
+            ..Traits::new(Keeps::Previous, Flow::Pass, GapEffect::Own, Values::Input)
+        }
+    }
+
     fn state_gaps(&mut self, _port: usize) -> Option<&mut StateGaps> {
         Some(&mut self.gaps)
     }

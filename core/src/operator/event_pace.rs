@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use self::delay::Delays;
 use super::keyed::{Key, Keyed, keys_default};
+use super::traits::{Keeps, Traits, Use, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
@@ -286,6 +287,23 @@ impl EventPace {
 }
 
 impl Operator for EventPace {
+    fn traits(&self) -> Traits {
+        let ns = self.ns;
+        match &self.rules {
+            Rules::Pace(by_clock) => Traits {
+                collects: self.kind != Kind::Throttle,
+                timed: by_clock.traits().timed,
+                ..Traits::on_event_time(Keeps::Period { ns }, Values::Input)
+            },
+            Rules::Delay(_) => Traits {
+                reads: Some((Use::Number, Some("of"))),
+                collects: true,
+                timed: true,
+                ..Traits::on_event_time(Keeps::Delay { ns }, Values::Other)
+            },
+        }
+    }
+
     fn beat_of(&self, port: usize) -> Option<Beat> {
         self.watermarks.clock.beat_of(port)
     }
@@ -324,13 +342,6 @@ impl Operator for EventPace {
             self.watermarks.pass_on(out);
         } else if matches!(progress.news, News::Gap(_) | News::Outage(_)) {
             out.progress(progress);
-        }
-    }
-
-    fn timed(&self) -> bool {
-        match &self.rules {
-            Rules::Pace(by_clock) => by_clock.timed(),
-            Rules::Delay(_) => true,
         }
     }
 

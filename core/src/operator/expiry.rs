@@ -5,30 +5,18 @@
 
 use serde_json::Value as Config;
 
-use super::flow::Flow;
 use super::keyed::{Key, Keyed, keys_default};
+use super::traits::{Expiry, Flow, Traits};
 use super::watermark::{self, Beat, Clock, TimeSettings, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
 use crate::key::covering;
 use crate::progress::{Progress, SKEW_MAX};
 
-/// The stages that implement `Operator::forget`. Time windows have an `expire` of their own.
-const KINDS: &[&str] = &[
-    "distinct",
-    "hysteresis",
-    "join_latest",
-    "lookup_join",
-    "rolling",
-    "sample",
-    "switch",
-    "take",
-    "window_count",
-];
-
 struct Expiring {
     stage: Box<dyn Operator>,
-    flow: Flow,
+    /// Those of `stage`.
+    traits: Traits,
     ns: i64,
     /// The time of the last item of each key.
     last: Keyed<i64>,
@@ -38,31 +26,33 @@ struct Expiring {
     is_leading: bool,
 }
 
-/// Whether the settings of a stage make it expire its keys.
-pub(crate) fn applies(kind: &str, with: &Config) -> bool {
-    KINDS.contains(&kind) && !with["expire"].is_null()
-}
-
-pub(super) fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError> {
-    let ns = with["expire"].as_i64().filter(|ns| *ns > 0);
-    let ns = ns.ok_or_else(|| BuildError("expire must be above 0".into()))?;
+/// Create a stage with `expire`. None if it has no such setting, or reads that itself, as time windows do.
+pub(super) fn build(kind: &str, with: &Config) -> Result<Option<Box<dyn Operator>>, BuildError> {
+    if with["expire"].is_null() {
+        return Ok(None);
+    }
     let mut own = with.clone();
     (own.as_object_mut()).map(|settings| settings.remove("expire"));
     let mut stage = super::build(kind, &own)?;
+    let traits = stage.traits();
+    if traits.expiry == Expiry::Never {
+        return Ok(None);
+    }
+    let ns = with["expire"].as_i64().filter(|ns| *ns > 0);
+    let ns = ns.ok_or_else(|| BuildError("expire must be above 0".into()))?;
     if let Some(gaps) = stage.state_gaps(0) {
         gaps.expire = ns;
     }
-    let flow = Flow::of(kind, with, stage.ports().len(), stage.takes_events());
     let mut clock = Clock::compile(&TimeSettings::default())?;
     clock.beat = Beat::within(ns).delayed(-1);
-    Ok(Box::new(Expiring {
-        flow: flow.ok_or_else(|| BuildError(format!("{kind} cannot expire")))?,
+    Ok(Some(Box::new(Expiring {
+        traits,
         stage,
         ns,
         last: Keyed::new(keys_default()),
         watermarks: Watermarks::new(clock),
         is_leading: false,
-    }))
+    })))
 }
 
 impl Expiring {
@@ -104,8 +94,11 @@ impl Expiring {
 }
 
 impl Operator for Expiring {
-    fn ports(&self) -> &'static [&'static str] {
-        self.stage.ports()
+    fn traits(&self) -> Traits {
+        Traits {
+            expiry: Expiry::Active,
+            ..self.traits.clone()
+        }
     }
 
     fn lead(&mut self, lead: Lead) {
@@ -138,7 +131,7 @@ impl Operator for Expiring {
         if self.watermarks.has_given_up(&item.key, item.time) {
             item.mark(crate::registry::STATE_PARTIAL);
         }
-        let has_tables = self.stage.has_tables();
+        let has_tables = self.traits.expiry == Expiry::Tables;
         for key in self.stage.keys_of(port, &item) {
             self.renew(&key, &item, out);
             // A value without a key or a device also applies to this key.
@@ -153,7 +146,7 @@ impl Operator for Expiring {
     }
 
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
-        let passes = match self.flow {
+        let passes = match self.traits.flow {
             Flow::Pass => port == 0,
             Flow::Take => {
                 self.stage.on_progress(port, progress.clone(), out);
@@ -166,10 +159,6 @@ impl Operator for Expiring {
         }
         self.watermarks.take_progress(0, progress, out);
         self.delete_expired(out);
-    }
-
-    fn timed(&self) -> bool {
-        self.stage.timed()
     }
 
     fn deadline(&self) -> Option<i64> {

@@ -19,6 +19,7 @@ use serde_json::Value as Config;
 use super::keyed::Keyed;
 use super::producers::{ProducerFault, party_of};
 use super::scatter::{NUMBERED, WAYS_MAX};
+use super::traits::{Flow, Keeps, Traits, Values};
 use super::wall_clock_monitor::WallClockMonitor;
 use super::{BuildError, Item, Operator, Out, Table, config, load, save};
 use crate::event::Tag;
@@ -253,12 +254,14 @@ impl FanIn {
 }
 
 impl Operator for FanIn {
-    fn ports(&self) -> &'static [&'static str] {
-        &NUMBERED[..self.settings.sources]
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &["late"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &NUMBERED[..self.settings.sources],
+            sides: &["late"],
+            timed: true,
+            flow: Flow::Merge,
+            ..Traits::delaying(Keeps::Clocked, Values::Other)
+        }
     }
 
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
@@ -272,10 +275,6 @@ impl Operator for FanIn {
                 out.emit(item);
             }
         }
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {

@@ -4,6 +4,7 @@
 
 use super::keyed::{Keyed, keys_default};
 use super::outages::Outages;
+use super::traits::{Drops, Flow, GapEffect, Keeps, Traits, Values};
 use super::user_state::{WithKey, value_of};
 use super::watermark::WAIT_MAX;
 use super::{Chunk, Column, Item, Operator, Out, Ran, Table};
@@ -26,6 +27,15 @@ pub(super) fn build() -> Box<dyn Operator> {
 }
 
 impl Operator for FilterInput {
+    fn traits(&self) -> Traits {
+        let gaps = GapEffect::Lasting { is_keyed: true };
+        Traits {
+            added_tables: 2,
+            drops: Drops::Never,
+            ..Traits::new(Keeps::Previous, Flow::Pass, gaps, Values::Other)
+        }
+    }
+
     fn on_outage(&mut self, writer: WriterId, outage: &Outage) {
         if self.outages.set(writer, outage) {
             let long_ago = outage.gap.since.saturating_sub(WAIT_MAX);
@@ -65,9 +75,5 @@ impl Operator for FilterInput {
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
         vec![self.outages.table(), &mut self.resumed]
-    }
-
-    fn added_tables(&self) -> usize {
-        2
     }
 }

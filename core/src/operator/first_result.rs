@@ -2,6 +2,7 @@
 
 use super::keyed::{Key, Keyed, keys_default};
 use super::sorted::Sorted;
+use super::traits::{Keeps, Traits, Updates, Values};
 use super::watermark::{self, Beat, Clock, PASS_STEP_MAX, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
@@ -22,6 +23,14 @@ pub(super) fn last() -> Box<dyn Operator> {
 }
 
 impl Operator for Final {
+    fn traits(&self) -> Traits {
+        Traits {
+            updates: Updates::ChooseFinal,
+            is_plain: true,
+            ..Traits::stateless(Values::Input)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, item: Item, out: &mut Out) {
         out.emit(item);
     }
@@ -93,6 +102,13 @@ impl First {
 }
 
 impl Operator for First {
+    fn traits(&self) -> Traits {
+        Traits {
+            updates: Updates::Choose,
+            ..Traits::on_event_time(Keeps::Progress, Values::Input)
+        }
+    }
+
     fn lead(&mut self, lead: Lead) {
         self.is_leading = lead.beat.is_some();
     }

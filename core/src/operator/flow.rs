@@ -1,70 +1,14 @@
-//! What each kind of stage does to origins, to their progress, and to provisional results.
-
-use serde_json::Value as Config;
+//! What a stage does to origins, to their progress, and to the keys of gaps.
 
 use super::{Out, Record};
+use crate::expr::Expr;
 use crate::gap::{Cause, Gap, Scope};
 use crate::hash::digest;
 use crate::key;
 use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, WriterId};
 use crate::outage::Outage;
 use crate::progress::News;
-
-/// Stages that pass an item on at once or never, and leave its time as it is.
-const PROMPT: &[&str] = &[
-    "carry",
-    "dedupe",
-    "distinct",
-    "filter",
-    "final_result",
-    "hysteresis",
-    "key",
-    "key_results",
-    "map",
-    "mark",
-    "partition",
-    "repair",
-    "rolling",
-    "start_with",
-    "take",
-    "union",
-    "with_key",
-];
-
-/// Stages that have watermarks.
-const TIMED: &[&str] = &[
-    "announcer",
-    "coalesce",
-    "debounce",
-    "first_result",
-    "hysteresis_delay",
-    "interval_join",
-    "left_join",
-    "lookup_join",
-    "sort",
-    "throttle",
-    "window_session",
-    "window_time",
-    "with_time",
-];
-
-/// Stages that hold items until a clock, a signal or an actor releases them.
-const DELAYING: &[&str] = &[
-    "await_ack",
-    "capacitor",
-    "connection",
-    "inbox",
-    "next_epoch",
-    "resequence",
-    "resistor",
-    "sample",
-    "scatter",
-    "shadow",
-    "template",
-    "tick",
-    "watchdog",
-    "window_count",
-];
+use crate::value::Value;
 
 /// How the progress of origins passes a stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,33 +30,6 @@ pub(crate) enum Flow {
 }
 
 impl Flow {
-    /// Return the flow of a stage with so many inputs. None if its kind has not declared one.
-    pub(crate) fn of(kind: &str, with: &Config, ports: usize, takes_events: bool) -> Option<Self> {
-        let has = |way: &str| functions(with).any(|name| name.starts_with(way));
-        Some(match kind {
-            "foreign" if has("time ") => Self::Retime,
-            "silent_for" => Self::Retime,
-            "foreign" => Self::Pass,
-            "lookup_join" if with["missing"] != "wait" => Self::Pass,
-            "window_count" if with["trigger"] != true => Self::Pass,
-            "sample" if ports == 1 => Self::Take,
-            "template" if with["behavior"] == "decode" => Self::Retime,
-            "join_latest" | "switch" => Self::Combine,
-            "fan_in" | "quorum" => Self::Merge,
-            "template" if ports == 1 && with["behavior"] == "formulas" => {
-                match with["with"]["time"] {
-                    Config::Null => Self::Fork,
-                    _ => Self::Retime,
-                }
-            }
-            _ if PROMPT.contains(&kind) => Self::Pass,
-            _ if TIMED.contains(&kind) => Self::Take,
-            _ if !DELAYING.contains(&kind) => return None,
-            _ if takes_events && ports > 1 => Self::Merge,
-            _ => Self::Delay,
-        })
-    }
-
     /// Whether promises about event time pass.
     pub(crate) fn keeps_promises(self, out: &Out) -> bool {
         match self {
@@ -182,25 +99,11 @@ pub(crate) enum Keying {
 }
 
 impl Keying {
-    pub(crate) fn of(kind: &str, with: &Config, port: usize) -> Self {
-        let has = |way: &str| functions(with).any(|name| name.starts_with(way));
-        let expression = if kind == "key" {
-            &with["expr"]
-        } else {
-            &with["by"][port]
-        };
-        match kind {
-            "foreign" if has("key ") => Self::Any,
-            "foreign" if has("key_per_device ") => Self::PerDevice,
-            "key" if with["per_device"] == true => Self::PerDevice,
-            "template" if with["behavior"] == "formulas" && with["with"]["key"].is_null() => {
-                Self::Same
-            }
-            "inbox" | "template" => Self::PerDevice,
-            "lookup_join" if port == 0 => Self::Same,
-            _ if with["unsafe_cross"] == true => Self::Any,
-            _ if expression.is_null() || expression["full_key"] == true => Self::Same,
-            _ if expression["device"] == true => Self::Device,
+    /// Return that of a stage whose keys are the results of an expression.
+    pub(crate) fn by(expr: &Expr) -> Self {
+        match expr {
+            Expr::FullKey | Expr::Literal(Value::None) => Self::Same,
+            Expr::Device => Self::Device,
             _ => Self::Any,
         }
     }
@@ -230,83 +133,5 @@ impl Keying {
             (Self::PerDevice, _, Some(device)) => Scope::Device(device.into()),
             _ => Scope::Writer,
         };
-    }
-}
-
-/// Whether the value of an item decides if a stage passes it on, or under which key.
-pub(crate) fn selects(kind: &str, with: &Config) -> bool {
-    let sets_key = Keying::of(kind, with, 0) != Keying::Same;
-    sets_key
-        || functions(with).any(drops)
-        || ["distinct", "filter", "hysteresis", "inbox", "template"].contains(&kind)
-}
-
-/// Return how each function of a stage is called, followed by its name.
-fn functions(with: &Config) -> impl Iterator<Item = &str> {
-    let functions = with["functions"].as_array().into_iter().flatten();
-    functions.filter_map(Config::as_str)
-}
-
-fn drops(name: &str) -> bool {
-    name.starts_with("filter ") || name.starts_with("flat_map ")
-}
-
-/// Whether a stage that lets progress pass may drop items without failing.
-pub(crate) fn may_drop(kind: &str, with: &Config) -> bool {
-    match kind {
-        "foreign" => functions(with).any(drops),
-        _ => ![
-            "carry",
-            "final_result",
-            "key",
-            "map",
-            "mark",
-            "rolling",
-            "union",
-            "with_key",
-        ]
-        .contains(&kind),
-    }
-}
-
-/// Whether each result of a stage still describes the window of its input. One that combines several items does not.
-pub(crate) fn keeps_window(kind: &str, with: &Config) -> bool {
-    Updates::of(kind, with) != Updates::Never
-        || [
-            "connection",
-            "dedupe",
-            "distinct",
-            "filter",
-            "final_result",
-            "foreign",
-            "lookup_join",
-            "sort",
-            "take",
-        ]
-        .contains(&kind)
-}
-
-/// What a stage does with the results of a window.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Updates {
-    /// It turns each into one item, which is an update of the same result.
-    Pass,
-    /// Each update replaces the earlier one in its own results, which are provisional then.
-    Replace,
-    /// It chooses among the updates.
-    Choose,
-    /// It gets only final results.
-    Never,
-}
-
-impl Updates {
-    pub(crate) fn of(kind: &str, with: &Config) -> Self {
-        match kind {
-            "foreign" if !functions(with).any(drops) => Self::Pass,
-            "key" | "map" | "mark" | "partition" | "repair" | "union" => Self::Pass,
-            "window_time" => Self::Replace,
-            "first_result" | "announcer" => Self::Choose,
-            _ => Self::Never,
-        }
     }
 }

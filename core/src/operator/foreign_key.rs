@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::compute::Keys;
 use super::join::{SIDES, combine};
 use super::keyed::{Entry, Key, Keyed, Undone};
+use super::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
 
@@ -87,8 +88,15 @@ impl ForeignKey {
 }
 
 impl Operator for ForeignKey {
-    fn ports(&self) -> &'static [&'static str] {
-        &SIDES[..self.inputs]
+    fn traits(&self) -> Traits {
+        let gaps = GapEffect::UntilReplaced { is_keyed: false };
+        Traits {
+            ports: &SIDES[..self.inputs],
+            keying: self.by.keying(),
+            broadcast: Broadcast::All,
+            expiry: Expiry::Keys,
+            ..Traits::new(Keeps::Latest, Flow::Combine, gaps, Values::Joined)
+        }
     }
 
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
+use super::traits::{Drops, Expiry, Flow, GapEffect, Keeps, Traits, Use, Values};
 use super::{BuildError, Item, Operator, Out, StateGaps, Table, config};
 use crate::expr::{Expr, Fault};
 use crate::key::FullKey;
@@ -73,6 +74,15 @@ pub(super) fn number_of(of: &Expr, item: &Item) -> Result<Option<f64>, Fault> {
 }
 
 impl Operator for Hysteresis {
+    fn traits(&self) -> Traits {
+        Traits {
+            drops: Drops::ByValue,
+            reads: Some((Use::Number, Some("of"))),
+            expiry: Expiry::Keys,
+            ..Traits::new(Keeps::Previous, Flow::Pass, GapEffect::Own, Values::Other)
+        }
+    }
+
     fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
         (port == 0).then_some(&mut self.gaps)
     }

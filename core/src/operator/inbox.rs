@@ -19,6 +19,7 @@ use serde_json::Value as Config;
 use super::inputs::Inputs;
 use super::scatter::{NUMBERED, WAYS_MAX};
 use super::tick::Tick;
+use super::traits::{Drops, Keeps, Keying, Traits, Values};
 use super::{BuildError, Fate, Item, Operator, Out, config, load, save};
 use crate::event::{EventId, ParentRange, add_range};
 use crate::format_level::FormatLevel;
@@ -540,16 +541,24 @@ impl Inbox {
 }
 
 impl Operator for Inbox {
-    fn ports(&self) -> &'static [&'static str] {
-        self.tick.as_ref().map_or(&[], Tick::ports)
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &OUTPUTS[..self.settings.outputs.len()]
-    }
-
-    fn takes_events(&self) -> bool {
-        true
+    fn traits(&self) -> Traits {
+        let none = || Traits {
+            ports: &[],
+            ..Traits::delaying(Keeps::Clocked, Values::Other)
+        };
+        let tick = self.tick.as_ref().map_or_else(none, Tick::traits);
+        // `InputGaps` adds the state of the actor to the gaps of the tick, because it may begin with any tick.
+        Traits {
+            keeps: Keeps::Clocked,
+            sides: &OUTPUTS[..self.settings.outputs.len()],
+            keying: vec![Keying::PerDevice; tick.ports.len()],
+            drops: Drops::ByValue,
+            timed: !self.settings.direct,
+            takes_events: true,
+            boundary: !self.settings.direct,
+            has_side_results: true,
+            ..tick
+        }
     }
 
     fn window(&self, port: usize) -> Option<usize> {
@@ -597,10 +606,6 @@ impl Operator for Inbox {
         self.tick.as_ref()?.newest(port, key)
     }
 
-    fn timed(&self) -> bool {
-        !self.settings.direct
-    }
-
     fn deadline(&self) -> Option<i64> {
         // Ticks are leased in order, so those that pause come before the first one that never ran.
         let ran = |entry: &&Entry| self.settings.parallel || entry.failures > 0 || entry.lease != 0;
@@ -640,10 +645,6 @@ impl Operator for Inbox {
         for (at, length) in pauses.chain(timer) {
             *at = now.saturating_add(*length).min(*at);
         }
-    }
-
-    fn boundary(&self) -> bool {
-        !self.settings.direct
     }
 
     fn busy(&self) -> bool {

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::gap_effect::GapEffect;
 use super::gaps::may_have_keys_of;
+use super::traits::{GapEffect, Traits};
 use super::watermark::SECOND;
 use super::{BuildError, Item, Operator, Out, Record, load, save};
 use crate::gap::{AT_NEXT_EVENT, Cause, Gap, Scope, TIMES};
@@ -58,14 +58,17 @@ pub(crate) struct InputGaps {
     effects: Vec<GapEffect>,
     /// Whether the stage is the inbox of an actor.
     is_inbox: bool,
+    has_sides: bool,
     rows: Vec<Row>,
     at_savepoint: Vec<Row>,
 }
 
 impl InputGaps {
-    pub(crate) fn new(effects: Vec<GapEffect>, is_inbox: bool) -> Self {
+    pub(crate) fn new(traits: &Traits, is_inbox: bool) -> Self {
+        let ports = 0..traits.ports.len();
         Self {
-            effects,
+            effects: ports.map(|port| traits.gaps_of(port)).collect(),
+            has_sides: !traits.sides.is_empty(),
             is_inbox,
             rows: Vec::new(),
             at_savepoint: Vec::new(),
@@ -235,8 +238,7 @@ impl InputGaps {
         let missing = missing.or_else(|| is_affected.then(|| item.missing_result()));
         operator.on_item(port, item, out);
         self.taint(operator, out);
-        if let Some(gap) = missing.filter(|_| out.items.is_empty() || !operator.sides().is_empty())
-        {
+        if let Some(gap) = missing.filter(|_| out.items.is_empty() || self.has_sides) {
             out.progress(gap);
         }
     }

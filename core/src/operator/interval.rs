@@ -21,6 +21,7 @@ use super::compute::Keys;
 use super::keyed::{Key, Keyed, Undone, keys_default};
 use super::producers::{ProducerFault, Usage, of_heaviest, party_of};
 use super::sorted::Sorted;
+use super::traits::{Keeps, Keying, Traits, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
@@ -457,20 +458,30 @@ fn reject(port: usize, mut item: Item, reason: DropReason, out: &mut Out) {
 }
 
 impl Operator for Interval {
-    fn ports(&self) -> &'static [&'static str] {
-        if self.watermarks.clock.watermark {
-            &["left", "right", "watermark"]
-        } else {
-            &["left", "right"]
+    fn traits(&self) -> Traits {
+        let ([before, after], is_left) = (self.earlier, self.is_left);
+        let keeps = Keeps::Interval {
+            before,
+            after,
+            is_left,
+        };
+        let ports = 2 + usize::from(self.watermarks.clock.watermark);
+        Traits {
+            ports: &["left", "right", "watermark"][..ports],
+            sides: &["late_left", "late_right"],
+            keying: if self.unsafe_cross {
+                vec![Keying::Any; ports]
+            } else {
+                self.by.keying()
+            },
+            dating: self.watermarks.clock.dating(),
+            collects: is_left,
+            ..Traits::on_event_time(keeps, Values::Joined)
         }
     }
 
     fn connect_side(&mut self) {
         self.watermarks.clock.has_late_route = true;
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &["late_left", "late_right"]
     }
 
     fn beat_of(&self, port: usize) -> Option<Beat> {

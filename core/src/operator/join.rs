@@ -9,6 +9,7 @@ use serde_json::Value as Config;
 use super::compute::Keys;
 use super::foreign_key;
 use super::keyed::{Key, Keyed, keys_default};
+use super::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Traits, Values};
 use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, Table, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::value::Value;
@@ -122,8 +123,15 @@ impl Latest {
 }
 
 impl Operator for Latest {
-    fn ports(&self) -> &'static [&'static str] {
-        &SIDES[..self.inputs]
+    fn traits(&self) -> Traits {
+        let is_keyed = self.keyed;
+        let gaps = GapEffect::UntilReplaced { is_keyed };
+        Traits {
+            ports: &SIDES[..self.inputs],
+            broadcast: Broadcast::All,
+            expiry: Expiry::Tables,
+            ..Traits::new(Keeps::Latest, Flow::Combine, gaps, Values::Joined)
+        }
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -188,10 +196,6 @@ impl Operator for Latest {
 
     fn keys_of(&self, _port: usize, item: &Item) -> Vec<Key> {
         vec![item.key.clone().filter(|_| self.keyed)]
-    }
-
-    fn has_tables(&self) -> bool {
-        true
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

@@ -12,6 +12,7 @@ use super::join::{SIDES, combine};
 use super::keyed::{Key, keys_default};
 use super::lookup_wait::WaitingItems;
 use super::stored_versions::StoredVersions;
+use super::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Keying, Traits, Updates, Values};
 use super::versions::{Version, Versions};
 use super::watermark::{self, Beat, Waiting};
 use super::window::ITEMS_DEFAULT;
@@ -248,8 +249,17 @@ impl Lookup {
 }
 
 impl Operator for Lookup {
-    fn ports(&self) -> &'static [&'static str] {
-        &SIDES[..2]
+    fn traits(&self) -> Traits {
+        let flow = (self.waiting.as_ref()).map_or(Flow::Pass, |_| Flow::Take);
+        let table = self.by.keying().get(1).copied();
+        Traits {
+            ports: &SIDES[..2],
+            keying: vec![Keying::Same, table.unwrap_or(Keying::Same)],
+            broadcast: Broadcast::Further,
+            updates: Updates::Final,
+            expiry: Expiry::Tables,
+            ..Traits::new(Keeps::Table, flow, GapEffect::Own, Values::Joined)
+        }
     }
 
     fn lead(&mut self, lead: Lead) {
@@ -361,10 +371,6 @@ impl Operator for Lookup {
 
     fn keys_of(&self, port: usize, item: &Item) -> Vec<Key> {
         vec![self.by.key_of(port, item).filter(|_| self.settings.keyed)]
-    }
-
-    fn has_tables(&self) -> bool {
-        true
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

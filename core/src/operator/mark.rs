@@ -3,6 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value as Config;
 
+use super::traits::{Traits, Values};
 use super::{BuildError, Item, Operator, Out, config};
 use crate::taint;
 
@@ -25,6 +26,10 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Operator for Mark {
+    fn traits(&self) -> Traits {
+        Traits::stateless(Values::Input)
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         item.mark(self.0);
         out.emit(item);

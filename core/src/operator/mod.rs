@@ -2,8 +2,7 @@
 //!
 //! An operator is a state machine that takes items on its ports and emits items. It must not read a clock: the time is
 //! in the items, and in `on_time` if the operator asked for it. It calls no foreign code, and its state is bounded. To
-//! add an operator, create a file in this folder with a `build` function, and add its kind to `build` below, to
-//! `Flow::of` and to `GapEffect::of`.
+//! add an operator, create a file in this folder with a `build` function, and add its kind to `build` below.
 
 use std::sync::Arc;
 
@@ -27,14 +26,13 @@ mod compute;
 mod connection;
 mod distinct;
 mod event_pace;
-pub(crate) mod expiry;
+mod expiry;
 mod fan_in;
 mod filter_input;
 mod first_result;
-pub(crate) mod flow;
+mod flow;
 mod fold;
 mod foreign_key;
-pub(crate) mod gap_effect;
 mod gaps;
 mod hysteresis;
 pub mod inbox;
@@ -69,6 +67,7 @@ mod take;
 pub(crate) mod template;
 pub mod tick;
 mod trail;
+pub mod traits;
 mod union;
 mod user_state;
 mod versions;
@@ -87,6 +86,7 @@ pub use saved::{Extent, Rewrite, Table};
 pub(crate) use scatter::NUMBERED;
 pub use state_gaps::StateGaps;
 pub use trail::Trail;
+use traits::Traits;
 
 /// What the later stages need of an operator.
 #[derive(Clone, Copy, Debug)]
@@ -123,23 +123,11 @@ pub enum Ran {
 
 /// A stage that runs in the engine.
 pub trait Operator: Send {
-    /// Names of the input ports. A pipeline uses the first.
-    fn ports(&self) -> &'static [&'static str] {
-        &["in"]
-    }
+    /// Describe the operator with its settings.
+    fn traits(&self) -> Traits;
 
     /// Called before the first item if one of its additional outputs has a route.
     fn connect_side(&mut self) {}
-
-    /// Names of the additional outputs, such as `late`.
-    fn sides(&self) -> &'static [&'static str] {
-        &[]
-    }
-
-    /// Whether the operator gets events with their envelopes, as `Value::Event`, instead of their values.
-    fn takes_events(&self) -> bool {
-        false
-    }
 
     /// How many events of a port may wait in the operator. Publishing waits while there are as many. None: no limit.
     fn window(&self, _port: usize) -> Option<usize> {
@@ -159,11 +147,6 @@ pub trait Operator: Send {
 
     /// Learn of an outage that passes an operator without watermarks.
     fn on_outage(&mut self, _writer: WriterId, _outage: &crate::outage::Outage) {}
-
-    /// How many of its last `tables` a state of format level 3 lacks.
-    fn added_tables(&self) -> usize {
-        0
-    }
 
     /// Return where the gaps of a port are recorded, if they taint the state of its keys.
     fn state_gaps(&mut self, _port: usize) -> Option<&mut StateGaps> {
@@ -200,16 +183,6 @@ pub trait Operator: Send {
     /// For `expiry.rs`: return the keys whose state an item uses.
     fn keys_of(&self, _port: usize, item: &Item) -> Vec<crate::key::FullKey> {
         vec![item.key.clone()]
-    }
-
-    /// For `expiry.rs`: whether an item also uses the state of the keys that cover its own.
-    fn has_tables(&self) -> bool {
-        false
-    }
-
-    /// Whether the operator may wait for time with its configuration. Only then is `deadline` called.
-    fn timed(&self) -> bool {
-        false
     }
 
     /// When to call `on_time` next, in ns of the steady clock, which items have in `ingest`.
@@ -250,11 +223,6 @@ pub trait Operator: Send {
     /// Correct the times in a loaded state. It may come from a machine whose steady clock was ahead, and no wait may
     /// become longer than configured. Implement this if the state contains times of the steady clock.
     fn resume(&mut self, _now: i64) {}
-
-    /// Whether results start a turn of their own. Such an operator may be part of a cycle.
-    fn boundary(&self) -> bool {
-        false
-    }
 
     /// The operator as the inbox of an actor, if it is one.
     fn inbox(&mut self) -> Option<&mut inbox::Inbox> {
@@ -418,7 +386,7 @@ impl Out {
         self.items.push((MAIN, item));
     }
 
-    /// Pass an item to a side output, given by its index in `sides`.
+    /// Pass an item to a side output, given by its index in `Traits::sides`.
     pub fn side(&mut self, side: usize, item: Item) {
         self.items.push((side, item));
     }
@@ -587,8 +555,10 @@ impl Out {
 
 /// Create the operator of a kind. `null` stands for an empty configuration.
 pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    if let Some(expiring) = expiry::build(kind, with)? {
+        return Ok(expiring);
+    }
     match kind {
-        _ if expiry::applies(kind, with) => expiry::build(kind, with),
         "announcer" => announcer::build(),
         "await_ack" => await_ack::build(with),
         "capacitor" => capacitor::build(with),

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::traits::{Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::registry::{DELIVERY_DROPPED, DropReason, SCHED_GATED};
@@ -75,8 +76,12 @@ impl NextEpoch {
 }
 
 impl Operator for NextEpoch {
-    fn ports(&self) -> &'static [&'static str] {
-        &["in", "epoch"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &["in", "epoch"],
+            boundary: true,
+            ..Traits::delaying(Keeps::All, Values::Other)
+        }
     }
 
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
@@ -103,10 +108,6 @@ impl Operator for NextEpoch {
         }
         out.hold(&item);
         self.state.held.push_back(item);
-    }
-
-    fn boundary(&self) -> bool {
-        true
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::traits::{Drops, Flow, GapEffect, Keeps, Traits, Updates, Values};
 use super::{BuildError, Extent, Item, Operator, Out, Rewrite, Table, config, load, save};
 use crate::event::{EventId, Tag};
 use crate::format_level::FormatLevel;
@@ -144,6 +145,18 @@ pub(super) fn dedupe(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Operator for Dedupe {
+    fn traits(&self) -> Traits {
+        Traits {
+            updates: Updates::Final,
+            ..Traits::new(
+                Keeps::Previous,
+                Flow::Pass,
+                GapEffect::Nothing,
+                Values::Input,
+            )
+        }
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         if !self.ids.add(item.id) {
             self.duplicates += 1;
@@ -327,15 +340,20 @@ impl Resequence {
 }
 
 impl Operator for Resequence {
+    fn traits(&self) -> Traits {
+        let keeps = self.ns.map_or(Keeps::All, |_| Keeps::Clocked);
+        Traits {
+            sides: &["late"],
+            timed: self.ns.is_some(),
+            ..Traits::delaying(keeps, Values::Input)
+        }
+    }
+
     fn on_end(&mut self, _now: i64, out: &mut Out) {
         for source in self.sources.values_mut() {
             self.held -= source.flush(out);
         }
         self.came.clear();
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &["late"]
     }
 
     fn on_item(&mut self, _port: usize, item: Item, out: &mut Out) {
@@ -363,10 +381,6 @@ impl Operator for Resequence {
             self.came.push_back((ingest, key, seq));
         }
         self.tidy();
-    }
-
-    fn timed(&self) -> bool {
-        self.ns.is_some()
     }
 
     fn deadline(&self) -> Option<i64> {
@@ -512,6 +526,13 @@ pub(super) fn repair(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Operator for Repair {
+    fn traits(&self) -> Traits {
+        Traits {
+            drops: Drops::Some,
+            ..Traits::stateless(Values::Input)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         if item.taints & self.cleared != 0 {
             item.taints &= !self.cleared;

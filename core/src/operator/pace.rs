@@ -6,6 +6,7 @@ use serde_json::Value as Config;
 
 use super::event_pace::{self, Kind, OWED_MAX};
 use super::keyed::{Keyed, keys_default};
+use super::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, Table, config};
 use crate::gap::Cause;
 use crate::key::FullKey;
@@ -114,11 +115,23 @@ impl Hold {
 }
 
 impl Operator for Hold {
-    fn ports(&self) -> &'static [&'static str] {
-        if self.when == When::Pulse {
-            &["in", "pulse"]
-        } else {
-            &["in"]
+    fn traits(&self) -> Traits {
+        match self.when {
+            When::Pulse => Traits {
+                ports: &["in", "pulse"],
+                gaps: GapEffect::Held,
+                further_gaps: Some(GapEffect::Own),
+                broadcast: Broadcast::Further,
+                expiry: Expiry::Keys,
+                collects: true,
+                ..Traits::delaying(Keeps::Period { ns: 0 }, Values::Input)
+            },
+            _ => Traits {
+                flow: Flow::Retime,
+                collects: true,
+                timed: true,
+                ..Traits::delaying(Keeps::Clocked, Values::Input)
+            },
         }
     }
 
@@ -176,10 +189,6 @@ impl Operator for Hold {
         }
         out.hold(&item);
         held.item = Some(item);
-    }
-
-    fn timed(&self) -> bool {
-        self.when != When::Pulse
     }
 
     fn deadline(&self) -> Option<i64> {
@@ -245,6 +254,10 @@ pub(super) fn throttle(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 }
 
 impl Operator for Throttle {
+    fn traits(&self) -> Traits {
+        Traits::delaying(Keeps::Clocked, Values::Input)
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         let now = item.ingest;
         while let Some((key, closed)) = self.closed.expire(|closed| closed.until <= now) {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::compute::Keys;
+use super::traits::{Drops, Traits, Use, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::hash::mix;
@@ -63,6 +64,14 @@ pub fn partition_of(key: &str, partitions: usize) -> usize {
 }
 
 impl Operator for Partition {
+    fn traits(&self) -> Traits {
+        Traits {
+            drops: Drops::Some,
+            reads: Some((Use::Key, Some("by"))),
+            ..Traits::stateless(Values::Input)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         if let Err(fault) = self.by.set(0, &mut item) {
             return out.fail(fault);

@@ -14,6 +14,7 @@ use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed};
 use super::scatter::{NUMBERED, WAYS_MAX};
+use super::traits::{Flow, Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, Table, config};
 use crate::registry::{DELIVERY_DROPPED, DropReason};
 use crate::value::Value;
@@ -118,12 +119,14 @@ fn joined(mut votes: Vec<Item>) -> Option<Item> {
 }
 
 impl Operator for Quorum {
-    fn ports(&self) -> &'static [&'static str] {
-        &NUMBERED[..self.settings.members]
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &["timeout"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &NUMBERED[..self.settings.members],
+            sides: &["timeout"],
+            timed: true,
+            flow: Flow::Merge,
+            ..Traits::delaying(Keeps::Clocked, Values::Other)
+        }
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -165,10 +168,6 @@ impl Operator for Quorum {
                 out.emit(result);
             }
         }
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {

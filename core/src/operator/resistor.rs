@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::traits::{Flow, GapEffect, Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::registry::{DELIVERY_DUPLICATED, DELIVERY_SAMPLED, DropReason};
@@ -90,8 +91,12 @@ impl Resistor {
 }
 
 impl Operator for Resistor {
-    fn ports(&self) -> &'static [&'static str] {
-        &["in", "release", "gate"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &["in", "release", "gate"],
+            further_gaps: Some(GapEffect::Nothing),
+            ..Traits::new(Keeps::All, Flow::Delay, GapEffect::Held, Values::Input)
+        }
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {

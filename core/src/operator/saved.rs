@@ -5,7 +5,7 @@
 //! it are not needed. A layer says where the round continues, so another process can finish it.
 //!
 //! A layer has the stage's own bytes (`Operator::save`), of which only the last count, and a part for each `Table`.
-//! A further part has its `InputGaps`, if there are any. `Operator::added_tables` follow that part, which may then be empty.
+//! A further part has its `InputGaps`, if there are any. `Traits::added_tables` follow that part, which may then be empty.
 //! Each layer begins with its length, so layers are joined by appending their bytes.
 
 use super::input_gaps::InputGaps;
@@ -72,7 +72,7 @@ pub(crate) fn save_layer(
     for table in operator.tables() {
         parts.push(table.save(extent, level)?);
     }
-    let added = parts.split_off(parts.len() - operator.added_tables());
+    let added = parts.split_off(parts.len() - operator.traits().added_tables);
     parts.extend(gaps.or((!added.is_empty()).then(Vec::new)));
     parts.extend(added);
     if extent == Extent::Whole && parts.iter().all(Vec::is_empty) {
@@ -98,17 +98,18 @@ pub(crate) fn load_layers(
     state: &[&[u8]],
 ) -> Result<(), BuildError> {
     let mut tables = vec![Vec::new(); operator.tables().len()];
+    let added_tables = operator.traits().added_tables;
     let (mut last, mut last_gaps) = (None, None);
     let pieces = state.iter().map(|piece| split(piece));
     for layer in pieces.collect::<Result<Vec<_>, _>>()?.concat() {
         let (from, rest) = layer.split_first_chunk().ok_or_else(invalid)?;
         let parts = split(rest)?;
         let (own, parts) = parts.split_first().ok_or_else(invalid)?;
-        let required = tables.len() - operator.added_tables();
+        let required = tables.len() - added_tables;
         let (parts, rest) = parts.split_at_checked(required).ok_or_else(invalid)?;
         last_gaps = rest.first().copied().filter(|part| !part.is_empty());
         let added = rest.get(1..).unwrap_or_default();
-        if added.len() > operator.added_tables() {
+        if added.len() > added_tables {
             return Err(invalid());
         }
         for (table, part) in tables.iter_mut().zip(parts.iter().chain(added)) {

@@ -9,6 +9,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::traits::{Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::value::Value;
@@ -101,8 +102,11 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 }
 
 impl Operator for Scatter {
-    fn sides(&self) -> &'static [&'static str] {
-        &NUMBERED[..self.settings.ways]
+    fn traits(&self) -> Traits {
+        Traits {
+            sides: &NUMBERED[..self.settings.ways],
+            ..Traits::delaying(Keeps::All, Values::Other)
+        }
     }
 
     fn on_item(&mut self, _port: usize, item: Item, out: &mut Out) {

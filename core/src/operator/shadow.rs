@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::traits::{GapEffect, Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::EventId;
 use crate::format_level::FormatLevel;
@@ -181,12 +182,14 @@ impl Shadow {
 }
 
 impl Operator for Shadow {
-    fn ports(&self) -> &'static [&'static str] {
-        &["reported", "request", "ack", "override"]
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &["desired"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &["reported", "request", "ack", "override"],
+            sides: &["desired"],
+            timed: true,
+            gaps: GapEffect::Lasting { is_keyed: false },
+            ..Traits::delaying(Keeps::Clocked, Values::Other)
+        }
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -204,10 +207,6 @@ impl Operator for Shadow {
             }
             _ => self.report(item, out),
         }
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {

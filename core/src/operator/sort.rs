@@ -10,6 +10,7 @@ use serde_json::Value as Config;
 use super::keyed::{Key, Keyed, keys_default};
 use super::producers::of_heaviest;
 use super::sorted::Sorted;
+use super::traits::{Keeps, Traits, Updates, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
@@ -174,6 +175,15 @@ impl Sort {
 }
 
 impl Operator for Sort {
+    fn traits(&self) -> Traits {
+        Traits {
+            updates: Updates::Final,
+            dating: self.watermarks.clock.dating(),
+            collects: true,
+            ..Traits::on_event_time(Keeps::Sorted, Values::Input)
+        }
+    }
+
     fn lead(&mut self, lead: Lead) {
         self.watermarks.lead(lead.stage, lead.beat);
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed, keys_default};
+use super::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, Table, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::key::covering;
@@ -124,8 +125,20 @@ impl Switch {
 }
 
 impl Operator for Switch {
-    fn ports(&self) -> &'static [&'static str] {
-        &PORTS[..=self.cases.len()]
+    fn traits(&self) -> Traits {
+        let gaps = GapEffect::UntilReplaced { is_keyed: true };
+        let cases = if self.replay {
+            GapEffect::Held
+        } else {
+            GapEffect::Nothing
+        };
+        Traits {
+            ports: &PORTS[..=self.cases.len()],
+            further_gaps: Some(cases),
+            broadcast: Broadcast::All,
+            expiry: Expiry::Tables,
+            ..Traits::new(Keeps::All, Flow::Combine, gaps, Values::Other)
+        }
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -153,10 +166,6 @@ impl Operator for Switch {
 
     fn forget(&mut self, key: &Key, _out: &mut Out) {
         self.keys.remove(key);
-    }
-
-    fn has_tables(&self) -> bool {
-        true
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {

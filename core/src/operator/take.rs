@@ -6,6 +6,7 @@ use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
 use super::literal::Literal;
+use super::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Traits, Updates, Values};
 use super::{BuildError, Item, Operator, Out, Record, StateGaps, Table, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::key::FullKey;
@@ -102,8 +103,15 @@ impl Take {
 }
 
 impl Operator for Take {
-    fn ports(&self) -> &'static [&'static str] {
-        &["in", "until"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &["in", "until"],
+            further_gaps: Some(GapEffect::Lasting { is_keyed: true }),
+            broadcast: Broadcast::Further,
+            updates: Updates::Final,
+            expiry: self.count.map_or(Expiry::Tables, |_| Expiry::Keys),
+            ..Traits::new(Keeps::All, Flow::Pass, GapEffect::Own, Values::Input)
+        }
     }
 
     fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
@@ -124,10 +132,6 @@ impl Operator for Take {
     fn forget(&mut self, key: &FullKey, _out: &mut Out) {
         let passed = self.keys.take(key).map_or(0, |entry| entry.state.passed);
         self.state.passed = self.state.passed.saturating_sub(passed);
-    }
-
-    fn has_tables(&self) -> bool {
-        self.count.is_none()
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
@@ -192,13 +196,16 @@ impl StartWith {
 }
 
 impl Operator for StartWith {
+    fn traits(&self) -> Traits {
+        Traits {
+            timed: true,
+            ..Traits::new(Keeps::All, Flow::Pass, GapEffect::Nothing, Values::Input)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, item: Item, out: &mut Out) {
         self.begin(item.ingest, out);
         out.emit(item);
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {

@@ -20,6 +20,7 @@ use serde_json::Value as Config;
 
 use super::compute::Keys;
 use super::scatter::{NUMBERED, WAYS_MAX};
+use super::traits::{Flow, GapEffect, Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::{Event, EventId};
 use crate::expr::Fault;
@@ -256,12 +257,21 @@ impl Tick {
 }
 
 impl Operator for Tick {
-    fn ports(&self) -> &'static [&'static str] {
-        &NUMBERED[..self.capacity.len()]
-    }
-
-    fn takes_events(&self) -> bool {
-        true
+    fn traits(&self) -> Traits {
+        let is_merged = self.capacity.len() > 1;
+        Traits {
+            ports: &NUMBERED[..self.capacity.len()],
+            takes_events: true,
+            flow: if is_merged { Flow::Merge } else { Flow::Delay },
+            gaps: match self.wait {
+                Wait::Any | Wait::ByCause => GapEffect::Nothing,
+                Wait::Latest => GapEffect::UntilReplaced { is_keyed: false },
+                // The later events get other partners.
+                Wait::Zip | Wait::ByKey => GapEffect::Lasting { is_keyed: false },
+            },
+            keying: self.by.keying(),
+            ..Traits::delaying(Keeps::All, Values::Other)
+        }
     }
 
     fn window(&self, port: usize) -> Option<usize> {

@@ -14,6 +14,7 @@ use serde_json::Value as Config;
 
 use super::gaps::Source;
 use super::keyed::{Key, Keyed, keys_default};
+use super::traits::{Drops, Flow, GapEffect, Keeps, Traits, Updates, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, Waiting, Watermarks};
 use super::{
     BuildError, Chunk, Column, FEEDBACK, Item, Lead, Operator, Out, RESUME, Ran, Record, StateGaps,
@@ -37,6 +38,14 @@ pub(super) fn with_key() -> Box<dyn Operator> {
 }
 
 impl Operator for WithKey {
+    fn traits(&self) -> Traits {
+        Traits {
+            keeps: Keeps::Previous,
+            updates: Updates::Combine,
+            ..Traits::stateless(Values::Other)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         let pair = [value_of(item.key.clone()), std::mem::take(&mut item.value)];
         out.emit(item.with(Value::List(pair.into())));
@@ -67,6 +76,13 @@ pub(super) fn carry() -> Box<dyn Operator> {
 }
 
 impl Operator for Carry {
+    fn traits(&self) -> Traits {
+        Traits {
+            drops: Drops::Never,
+            ..Traits::new(Keeps::All, Flow::Pass, GapEffect::Own, Values::Input)
+        }
+    }
+
     fn state_gaps(&mut self, port: usize) -> Option<&mut StateGaps> {
         (port == 0).then_some(&mut self.gaps)
     }
@@ -307,11 +323,12 @@ impl WithTime {
 }
 
 impl Operator for WithTime {
-    fn ports(&self) -> &'static [&'static str] {
-        if self.watermarks.clock.watermark {
-            &["in", "watermark"]
-        } else {
-            &["in"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: self.watermarks.clock.port_names(),
+            dating: self.watermarks.clock.dating(),
+            has_feedback: true,
+            ..Traits::on_event_time(Keeps::All, Values::Other)
         }
     }
 
@@ -514,6 +531,13 @@ impl KeyResults {
 }
 
 impl Operator for KeyResults {
+    fn traits(&self) -> Traits {
+        Traits {
+            collects: true,
+            ..Traits::new(Keeps::All, Flow::Pass, GapEffect::Own, Values::Input)
+        }
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         const WRONG: &str = "the callback has not returned the rows of its keys";
         let Value::List(rows) = std::mem::take(&mut item.value) else {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::literal::Literal;
+use super::traits::{Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::format_level::FormatLevel;
 use crate::value::Value;
@@ -122,8 +123,12 @@ impl Watchdog {
 }
 
 impl Operator for Watchdog {
-    fn ports(&self) -> &'static [&'static str] {
-        &["reset", "clock"]
+    fn traits(&self) -> Traits {
+        Traits {
+            ports: &["reset", "clock"],
+            timed: !self.settings.clock,
+            ..Traits::delaying(Keeps::Clocked, Values::Other)
+        }
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -138,10 +143,6 @@ impl Operator for Watchdog {
             Some(item.ingest)
         };
         self.state.reset = Some(item.made().with(Value::None));
-    }
-
-    fn timed(&self) -> bool {
-        !self.settings.clock
     }
 
     fn deadline(&self) -> Option<i64> {

@@ -28,7 +28,7 @@ from meshfold_core.operators.expressions import form_of
 from meshfold_core.operators.message_fields import conversion_shape
 from meshfold_core.operators.stage import Port, Stage
 from meshfold_core.schema import Schema
-from meshfold_native import check_stage
+from meshfold_native import stage_traits
 
 __all__ = ("State", "members_of", "native")
 
@@ -141,7 +141,12 @@ class _Template(NativeActor):
             "rename it",
         )
         settings = self._settings(dict.fromkeys(names, schema_of(Any)), wired=True)
-        why = check_stage("template", json.dumps(settings, allow_nan=False))
+        text = json.dumps(settings, allow_nan=False)
+        why = None
+        try:
+            stage_traits("template", text)
+        except ValueError as error:
+            why = error
         require(why is None, f"{why}", "see the reference of the templates")
 
     def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any] | Var]:

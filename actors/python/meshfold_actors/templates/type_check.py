@@ -10,6 +10,7 @@ from meshfold_core.errors import WiringError
 from meshfold_core.model.route import Route, route
 from meshfold_core.operators.declared_flow import follow_types
 from meshfold_core.operators.engine_spec import EngineSpec
+from meshfold_core.operators.stage import all_traits
 from meshfold_core.schema import Schema
 
 __all__ = ("check_types", "trial_routes")
@@ -35,6 +36,7 @@ def check_types(name: str, native: Native, routes: Mapping[str, Route[Any]]) -> 
         plan.add(stage)
     spec = json.loads(plan.finish(name, "actor", routes[native.sink] if native.sink else None))
     try:
-        follow_types(spec, plan.routes, plan.functions)
+        if traits := all_traits(spec["stages"]):
+            follow_types(spec, traits, plan.routes, plan.functions)
     except WiringError as error:
         raise WiringError(f"{name}: {error.what}", fix=error.fix, **error.fields) from None

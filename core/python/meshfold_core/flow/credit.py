@@ -26,8 +26,6 @@ __all__ = (
     "flow_snapshot",
 )
 
-#: Stages that hold values by event time. Their credit is counted in slots.
-_WINDOWS: Final = ("window_time", "window_session")
 #: Who returns the credit of an edge, by its kind.
 _AUTHORITIES: Final = {"mailbox": "mailbox", "tap": "bridge"}
 
@@ -152,7 +150,7 @@ def _windows(graph: GraphBase) -> Iterator[CreditInfo]:
     for info in operators(graph):
         for stage in info.stages:
             most = stage.config.get("items_max")
-            if stage.kind not in _WINDOWS or most is None:
+            if not stage.traits.is_event_window or most is None:
                 continue
             held = stage.gauges["items"]
             yield CreditInfo(

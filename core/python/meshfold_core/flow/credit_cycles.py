@@ -13,9 +13,6 @@ if TYPE_CHECKING:
 
 __all__ = ("credit_cycles",)
 
-#: Operators that publish their results separately and drop events, counted, instead of making producers wait.
-_BOUNDARIES = ("await_ack", "next_epoch")
-
 
 def credit_cycles(graph: Kernel) -> list[tuple[str, ...]]:
     """Return the cycles that can deadlock.
@@ -51,7 +48,7 @@ def _blocking_steps(graph: Kernel) -> Iterator[tuple[str, str]]:
 
 def _operator_steps(graph: Kernel) -> Iterator[tuple[str, str]]:
     for info in operators(graph):
-        if any(stage.kind in _BOUNDARIES for stage in info.stages):
+        if any(stage.traits.never_blocks for stage in info.stages):
             continue
         outputs = [info.sink] if info.sink is not None else []
         for sink in (*outputs, *(output.route for output in info.sides)):

@@ -23,26 +23,22 @@ from meshfold_core.operators.declared_types import (
 from meshfold_core.operators.expression_check import path_of
 from meshfold_core.operators.expression_form import apply
 from meshfold_core.operators.named_aggregates import NamedAggregates
-from meshfold_core.operators.stage import JOINS, PASSING
 from meshfold_core.operators.windows import WindowResult
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
+    from meshfold_native import StageTraits
 
 __all__ = ("follow_types",)
 
-#: The setting of a stage that is an expression, and what its result must be.
-_USES: Final = {
-    "filter": ("expr", "condition"),
-    "key": ("expr", "scalar"),
-    "hysteresis": ("of", "number"),
-    "hysteresis_delay": ("of", "number"),
-}
+#: What the result of an expression must be, by the use in `StageTraits.reads`.
+_USES: Final = {"condition": "condition", "key": "scalar", "number": "number"}
 _VALUE: Final = {"value": True}
 
 
 def follow_types(
     spec: dict[str, Any],
+    traits: Sequence[StageTraits],
     routes: Sequence[Route[Any]],
     functions: Sequence[Sequence[tuple[str, Callable[..., Any]]]],
 ) -> None:
@@ -58,8 +54,8 @@ def follow_types(
             for way, function in functions[stage["function"]]:
                 value = _returned(way, function, value)
         else:
-            value = flow.after(number, stage["kind"], stage.get("with") or {}, value)
-            is_computed |= stage["kind"] not in PASSING
+            value = flow.after(number, stage, traits[number], value)
+            is_computed |= traits[number].values != "input"
     if is_computed and spec.get("sink") is not None:
         sink = routes[spec["sink"]]
         _choose_missing(value, sink)
@@ -89,25 +85,27 @@ class _DeclaredFlow:
         first, *others = [declared_by(r.schema) for r in self._inputs.get((stage, port), ())] or [ANYTHING]
         return first if all(other == first for other in others) else ANYTHING
 
-    def after(self, number: int, kind: str, settings: dict[str, Any], value: Declared) -> Declared:
+    def after(self, number: int, stage: dict[str, Any], traits: StageTraits, value: Declared) -> Declared:
         """Check a stage, and return the type of its results."""
-        if kind in _USES:
-            name, use = _USES[kind]
+        kind = stage["kind"]
+        settings: dict[str, Any] = stage.get("with") or {}
+        use, name = traits.reads or (None, None)
+        if use is not None and name is not None and settings.get(name, _VALUE) is not None:
             self._check_fields([settings.get(name)], value)
-            require(settings.get(name, _VALUE), value, use, kind.partition("_")[0])
-        if kind == "filter":
+            require(settings.get(name, _VALUE), value, _USES[use], kind.partition("_")[0])
+        if use == "condition":
             for path in paths_in(settings.get("expr")):
                 value = value.filtered(path)
-        if kind in PASSING:
+        if traits.values == "input":
             return value
-        if kind == "union" and (number, 0) in self._inputs:
+        if traits.values == "merged" and (number, 0) in self._inputs:
             _choose_missing(value, self._inputs[number, 0][-1])
             return value if value == self.input(number, 0) else ANYTHING
         if kind == "map" and "expr" in settings:
             return self._mapped(settings, value)
-        if kind in JOINS:
+        if traits.values == "joined":
             return self._joined(number, kind, settings, value)
-        if kind == "rolling" or kind.startswith("window_"):
+        if traits.values == "aggregated":
             return self._windowed(settings, value)
         if kind == "template" and settings["behavior"] == "formulas" and len(settings["inputs"]) == 1:
             self._check_formulas(settings, ANYTHING if settings["joined"] else value)

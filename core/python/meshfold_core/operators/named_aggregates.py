@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, get_origin, is_typeddict
 
 from meshfold_core.errors import WiringError
-from meshfold_core.operators.stage import PASSING, Stage, computed
+from meshfold_core.operators.stage import Stage, computed, traits_of
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
@@ -25,18 +25,19 @@ class NamedAggregates:
         return dict(zip(self.names, results, strict=True))
 
 
+def _passes_values(stage: Stage) -> bool:
+    if stage.function is not None:
+        return stage.config.get("way") in ("filter", "key", "key_per_device", "time")
+    traits = traits_of(stage.kind, stage.config)
+    return traits is not None and traits.values == "input"
+
+
 def record_stages(stages: Sequence[Stage], sink: Route[Any]) -> tuple[Stage, ...]:
     """Return the stage that converts named aggregates or a `struct` for a route, if the stages end so.
 
     :raises WiringError: if the values of the route are no records with these fields
     """
-    changing = (
-        stage
-        for stage in reversed(stages)
-        if stage.kind not in PASSING
-        and stage.config.get("way") not in ("filter", "key", "key_per_device", "time")
-    )
-    last = next(changing, None)
+    last = next((stage for stage in reversed(stages) if not _passes_values(stage)), None)
     if last is not None and isinstance(last.function, NamedAggregates):
         return _conversion(last.function.names, sink)
     match last.config.get("expr") if last is not None and last.kind == "map" else None:

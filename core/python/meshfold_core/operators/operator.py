@@ -11,7 +11,7 @@ from meshfold_core.concurrency.closing import Closing
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.kernel.edge import Edge, EdgeNote, sum_counters
 from meshfold_core.operators.layers import Piece
-from meshfold_core.operators.stage import Fold
+from meshfold_core.operators.stage import Fold, all_traits
 from meshfold_native import (
     EdgeCounters,
     OperatorInfo,
@@ -182,10 +182,15 @@ def install(graph: GraphBase, installed: Installed) -> int:
     spec = installed.text
     functions = installed.functions
     routes = list(installed.routes)
-    if any(word in spec for word in ('"field"', '"value"', '"distinct"', '"aggregate"', '"hysteresis"')):
+    # Without traits, the engine refuses a stage and says why. Some read a value even without an expression.
+    traits = all_traits(json.loads(spec)["stages"])
+    if traits and (
+        any(word in spec for word in ('"field"', '"value"', '"aggregate"'))
+        or any(own.reads and own.reads[0] in ("number", "whole") for own in traits)
+    ):
         from meshfold_core.operators.value_flow import prepared
 
-        spec, functions = prepared(spec, routes, functions)
+        spec, functions = prepared(spec, traits, routes, functions)
     number = install_operator(graph, spec, routes, functions, installed.observer)
     set_note(graph, number, installed)
     return number

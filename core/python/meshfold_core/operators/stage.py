@@ -1,66 +1,35 @@
 """Stages of pipelines: the configuration that the engine receives, and functions with state."""
 
 import copy
+import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.errors import WiringError
 from meshfold_core.operators.expressions import Aggregate, Expr
 from meshfold_core.operators.layers import Piece, Rewrite, as_layer, layers_in
+from meshfold_native import StageTraits, plain_scalar, stage_traits
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
 
 __all__ = (
-    "JOINS",
-    "PASSING",
-    "STATELESS",
     "EachKey",
     "Fold",
     "Port",
     "Scan",
     "Stage",
     "Stateful",
+    "all_traits",
+    "traits_of",
     "working_copy",
 )
 
 
-#: The stages whose results are values of their input.
-PASSING: Final = frozenset(
-    [
-        "capacitor",
-        "carry",
-        "coalesce",
-        "debounce",
-        "dedupe",
-        "distinct",
-        "filter",
-        "final_result",
-        "first_result",
-        "key",
-        "key_results",
-        "mark",
-        "partition",
-        "repair",
-        "resequence",
-        "resistor",
-        "sample",
-        "silent_for",
-        "sort",
-        "start_with",
-        "take",
-        "throttle",
-    ]
-)
-#: The stages whose results are tuples with a value of each input.
-JOINS: Final = ("join_latest", "lookup_join", "interval_join", "left_join")
-#: Stages without a state. A function with a state always follows a stage that is not listed here.
-STATELESS: Final = frozenset(
-    ["connection", "filter", "final_result", "foreign", "key", "map", "mark", "partition", "repair", "union"]
-)
 _ABSENT: Final = object()
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 
@@ -97,6 +66,25 @@ class Stage:
         object.__setattr__(self, "config", _copied(dict(self.config)))
         object.__setattr__(self, "ports", tuple(self.ports))
         object.__setattr__(self, "sides", dict(self.sides))
+
+
+def traits_of(kind: str, settings: Mapping[str, Any] | None) -> StageTraits | None:
+    """Return the traits of a stage that is not installed. None if the engine would refuse it."""
+    return _traits(kind, json.dumps(settings, default=plain_scalar))
+
+
+def all_traits(stages: Sequence[Mapping[str, Any]]) -> list[StageTraits] | None:
+    """Like `traits_of`, for the stages in the description of an operator."""
+    traits = [own for stage in stages if (own := traits_of(stage["kind"], stage.get("with")))]
+    return traits if len(traits) == len(stages) else None
+
+
+@lru_cache(maxsize=1024)
+def _traits(kind: str, settings: str) -> StageTraits | None:
+    try:
+        return stage_traits(kind, settings)
+    except ValueError:
+        return None
 
 
 def _copied(data: Any) -> Any:

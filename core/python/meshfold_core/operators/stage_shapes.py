@@ -11,17 +11,16 @@ state itself.
 import json
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.errors import WiringError
+from meshfold_core.operators.stage import traits_of
 
 if TYPE_CHECKING:
     from meshfold_core.operators.layers import Piece
     from meshfold_core.operators.operator import Installed
 
 __all__ = ("realigned", "shapes_of")
-
-_PLAIN: Final = ("map", "filter", "final_result")
 
 
 def shapes_of(installed: Installed, folds: int) -> tuple[str, ...]:
@@ -40,12 +39,13 @@ def _stage_shapes(text: str) -> tuple[str, ...]:
 def _shape(kind: str, settings: dict[str, Any]) -> str:
     if kind == "foreign":
         ways = (function.partition(" ")[0] for function in settings["functions"])
-        return " ".join(f"{way} by a function" for way in ways if way not in _PLAIN)
+        return " ".join(f"{way} by a function" for way in ways if way not in ("map", "filter"))
     kept = {name: setting for name, setting in sorted(settings.items()) if _matters(name)}
     if kind in ("with_time", "sort"):
         # The timers and the expiry belong to the function.
         kept = {"clock": {name: setting for name, setting in kept["clock"].items() if name != "early"}}
-    return "" if kind in _PLAIN else f"{kind} {json.dumps(kept)}".removesuffix(" {}")
+    traits = traits_of(kind, settings)
+    return "" if traits and traits.is_plain else f"{kind} {json.dumps(kept)}".removesuffix(" {}")
 
 
 def _matters(setting: str) -> bool:

@@ -27,30 +27,27 @@ from meshfold_core.operators.expression_check import (
     select,
 )
 from meshfold_core.operators.field_types import Use, members
-from meshfold_core.operators.stage import JOINS, PASSING
 from meshfold_core.operators.views import View, part_at
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_native import with_view
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
+    from meshfold_native import StageTraits
 
 __all__ = ("prepared",)
 
 _Call: TypeAlias = tuple[str, Callable[..., Any]]
 
-#: The setting of a stage that is an expression, and what the stage does with it.
-_EXPRESSIONS: Final[dict[str, tuple[str, Use]]] = {
-    "filter": ("expr", "other"),
-    "key": ("expr", "key"),
-    "partition": ("by", "key"),
-    "hysteresis": ("of", "arithmetic"),
-    "hysteresis_delay": ("of", "arithmetic"),
-}
+#: By the use in `StageTraits.reads`.
+_USES: Final[dict[str, Use]] = {"condition": "other", "key": "key", "number": "arithmetic", "whole": "same"}
 
 
 def prepared(
-    text: str, routes: Sequence[Route[Any]], functions: Sequence[Sequence[_Call]]
+    text: str,
+    traits: Sequence[StageTraits],
+    routes: Sequence[Route[Any]],
+    functions: Sequence[Sequence[_Call]],
 ) -> tuple[str, Sequence[Sequence[_Call]]]:
     """Return the description and the functions of an operator for the engine.
 
@@ -62,8 +59,8 @@ def prepared(
     if spec.get("label") != "actor":
         known: Known = flow.input(0, 0)
         for number, stage in enumerate(spec["stages"]):
-            known = flow.after(number, stage, known)
-    follow_types(spec, routes, flow.runs)
+            known = flow.after(number, stage, traits[number], known)
+    follow_types(spec, traits, routes, flow.runs)
     flow.add_views()
     return json.dumps(spec, separators=(",", ":")), flow.runs
 
@@ -94,27 +91,38 @@ class _Flow:
                 return _of_route(self._routes[given["route"]])
         return UNKNOWN
 
-    def after(self, number: int, stage: dict[str, Any], known: Known) -> Known:
+    def after(self, number: int, stage: dict[str, Any], traits: StageTraits, known: Known) -> Known:
         """Check the expressions of a stage, and return what is known about its results."""
-        kind = stage["kind"]
         settings: dict[str, Any] = stage.get("with") or {}
-        name, use = _EXPRESSIONS.get(kind, ("", "other"))
-        if settings.get(name) is not None:
-            settings[name] = checked(settings[name], known, use)
+        if traits.reads is not None:
+            use, name = traits.reads
+            if name is None:
+                record_use(known, _USES[use], "value")
+            elif settings.get(name) is not None:
+                settings[name] = checked(settings[name], known, _USES[use])
         clock = settings.get("clock")
         if isinstance(clock, dict) and "time" in clock:
             clock["time"] = checked(clock["time"], known, "time")
-        if kind == "distinct":
-            record_use(known, "same", "value")
-        return self._result(number, kind, settings, known)
+        match traits.values:
+            case "input":
+                return known
+            case "joined":
+                return self._joined(number, settings, known)
+            case "aggregated":
+                return _aggregated(settings.get("aggregate"), known)
+            case "merged":
+                return self._merged(number, known)
+            case "other":
+                return self._inferred(number, stage["kind"], settings, known)
 
-    def _result(self, number: int, kind: str, settings: dict[str, Any], known: Known) -> Known:
-        if kind in PASSING:
-            return known
-        if kind in JOINS:
-            return self._joined(number, settings, known)
-        if kind == "rolling" or kind.startswith("window_"):
-            return _aggregated(settings.get("aggregate"), known)
+    def _merged(self, number: int, known: Known) -> Known:
+        own = known if isinstance(known, Single) else UNKNOWN
+        inputs = (given for given in self._spec["inputs"] if given.get("stage") == number)
+        others = (_of_route(self._routes[given["route"]]) for given in inputs)
+        return Single(tuple(kind for side in (own, *others) for kind in side.types), own.view)
+
+    def _inferred(self, number: int, kind: str, settings: dict[str, Any], known: Known) -> Known:
+        """Return what follows from the function, the expression or the cases of a stage."""
         match kind:
             case "foreign":
                 return self._returned(number, known)
@@ -122,11 +130,6 @@ class _Flow:
                 return self._mapped(number, known)
             case "with_key":
                 return Several((UNKNOWN, known))
-            case "union":
-                own = known if isinstance(known, Single) else UNKNOWN
-                inputs = (given for given in self._spec["inputs"] if given.get("stage") == number)
-                others = (_of_route(self._routes[given["route"]]) for given in inputs)
-                return Single(tuple(kind for side in (own, *others) for kind in side.types), own.view)
             case "switch":
                 cases = (self.input(number, port + 1) for port in range(len(settings["cases"])))
                 return Single(tuple(kind for case in cases for kind in case.types))

@@ -6,7 +6,8 @@ use serde::Deserialize;
 
 use super::groups::Groups;
 use super::tick::json;
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::registry::DET_PROCESSING_CLOCK;
 use crate::value::Value;
 
@@ -55,6 +56,13 @@ impl Collect {
 }
 
 impl Behavior for Collect {
+    fn traits(&self) -> Traits {
+        Traits {
+            timed: self.wait.is_some(),
+            ..template(Keeps::Clocked, GapEffect::Lasting { is_keyed: true })
+        }
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let key = tick.item.key.clone();
         if tick.port == FLUSH {
@@ -81,10 +89,6 @@ impl Behavior for Collect {
 
     fn drain(&mut self, tick: &mut Tick) -> Outcome {
         self.emit_all(false, tick)
-    }
-
-    fn timed(&self) -> bool {
-        self.wait.is_some()
     }
 
     fn deadline(&self) -> Option<i64> {

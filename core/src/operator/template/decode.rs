@@ -2,9 +2,10 @@
 
 use serde::Deserialize;
 
-use super::{Behavior, Outcome, Tick};
+use super::{Behavior, Outcome, Tick, template};
 use crate::decoder::{Budget, Decoder, Failure, Message, to_json};
 use crate::expr::{Expr, bytes, text};
+use crate::operator::traits::{Flow, GapEffect, Keeps, Traits};
 use crate::value::Value;
 
 const READINGS: usize = 0;
@@ -27,6 +28,13 @@ pub(super) struct Decode {
 }
 
 impl Behavior for Decode {
+    fn traits(&self) -> Traits {
+        Traits {
+            flow: Flow::Retime,
+            ..template(Keeps::All, GapEffect::Nothing)
+        }
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let failure = self.failure.eval(&tick.item)?;
         if let Ok(reason) = text(&failure) {

@@ -2,9 +2,10 @@
 
 use serde::Deserialize;
 
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
 use crate::expr::{Expr, Fault};
 use crate::operator::Item;
+use crate::operator::traits::{Flow, GapEffect, Keeps, Keying, Traits};
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -80,6 +81,20 @@ impl Formulas {
 }
 
 impl Behavior for Formulas {
+    fn traits(&self) -> Traits {
+        let gaps = if self.once {
+            GapEffect::Lasting { is_keyed: false }
+        } else {
+            GapEffect::Nothing
+        };
+        Traits {
+            timed: self.at_start,
+            flow: self.time.as_ref().map_or(Flow::Fork, |_| Flow::Retime),
+            keying: self.key.iter().map(|_| Keying::PerDevice).collect(),
+            ..template(Keeps::All, gaps)
+        }
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         if self.once && self.ran == Some(self.version) {
             return Ok(());
@@ -90,10 +105,6 @@ impl Behavior for Formulas {
         }
         self.ran = Some(self.version);
         Ok(())
-    }
-
-    fn timed(&self) -> bool {
-        self.at_start
     }
 
     fn start(&mut self, tick: &mut Tick) -> Outcome {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Outcome, Tick};
 use crate::expr::{Fault, bytes};
 use crate::operator::Item;
+use crate::operator::traits::Keeps;
 use crate::value::Value;
 
 pub(super) const BEGIN: u8 = 0;
@@ -89,6 +90,9 @@ pub(super) struct Stream {
 
 /// What a template does with the frames of a stream.
 pub(super) trait Reader {
+    /// See `Traits`.
+    const KEEPS: Keeps;
+
     /// Process a begin, data or end frame. After a failure, the rest of the stream is skipped.
     fn frame(&self, stream: &mut Stream, frame: &Frame, tick: &mut Tick) -> Outcome;
 

@@ -2,9 +2,10 @@
 
 use serde::Deserialize;
 
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
 use crate::expr::Expr;
 use crate::operator::Item;
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 
 const CONTROL: usize = 1;
 const OUT: usize = 0;
@@ -22,6 +23,13 @@ pub(super) struct Gate {
 }
 
 impl Behavior for Gate {
+    fn traits(&self) -> Traits {
+        Traits {
+            further_gaps: Some(GapEffect::UntilReplaced { is_keyed: false }),
+            ..template(Keeps::All, GapEffect::Nothing)
+        }
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         if tick.port == CONTROL {
             self.control = Some((self.opens.holds(&tick.item)?, tick.causes()));

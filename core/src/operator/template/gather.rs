@@ -7,8 +7,9 @@ use serde::Deserialize;
 
 use super::collect::as_item;
 use super::groups::Groups;
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
 use crate::event::EventId;
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::value::Value;
 
 const COUNT: usize = 1;
@@ -39,6 +40,13 @@ impl Gather {
 }
 
 impl Behavior for Gather {
+    fn traits(&self) -> Traits {
+        Traits {
+            timed: true,
+            ..template(Keeps::Clocked, GapEffect::Own)
+        }
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let name = (tick.item.key.clone(), tick.item.lineage.causality);
         let (part, count) = match (tick.port, tick.value()) {
@@ -58,10 +66,6 @@ impl Behavior for Gather {
             tick.emit_from(&origin, OUT, &list)?;
         }
         Ok(())
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {

@@ -6,15 +6,20 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::tick::json;
-use super::{Behavior, Outcome, Tick};
+use super::{Behavior, Outcome, Tick, template};
 use crate::expr::document::{items, list, object};
 use crate::expr::{Expr, Fault, MISSING, truth};
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::value::Value;
 
 #[derive(Deserialize)]
 pub(super) struct Each {}
 
 impl Behavior for Each {
+    fn traits(&self) -> Traits {
+        template(Keeps::All, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let items = items(&tick.value())?;
         let count = Value::count(items.len());
@@ -32,6 +37,10 @@ pub(super) struct Filter {
 }
 
 impl Behavior for Filter {
+    fn traits(&self) -> Traits {
+        template(Keeps::All, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let [kept, rejected] = partition(&tick.value(), &self.when, tick)?;
         tick.emit(0, &kept)?;
@@ -66,6 +75,10 @@ enum ItemOperation {
 }
 
 impl Behavior for Query {
+    fn traits(&self) -> Traits {
+        template(Keeps::All, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let mut all = tick.value();
         for step in &self.steps {

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
 use crate::expr::document::{field, fields, merged, object};
 use crate::expr::{Expr, text, truth};
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::registry::DET_PROCESSING_CLOCK;
 use crate::value::Value;
 
@@ -228,6 +229,13 @@ impl Machine {
 }
 
 impl Behavior for Machine {
+    fn traits(&self) -> Traits {
+        Traits {
+            timed: true,
+            ..template(Keeps::Clocked, GapEffect::Lasting { is_keyed: false })
+        }
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let (port, value) = (tick.port, tick.value());
         self.step(tick, |step| match port {
@@ -243,10 +251,6 @@ impl Behavior for Machine {
 
     fn start(&mut self, tick: &mut Tick) -> Outcome {
         self.step(tick, |_| Ok(()))
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {

@@ -32,6 +32,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
 use crate::format_level::FormatLevel;
+use crate::operator::traits::{Flow, GapEffect, Keeps, Keying, Traits, Values};
 use crate::operator::{BuildError, Item, config};
 pub(crate) use runner::{Runner, build};
 use streams::Reading;
@@ -42,6 +43,9 @@ type Outcome = Result<(), String>;
 
 /// What a template does. It changes its state last, so that a tick that fails has changed nothing.
 trait Behavior: Send {
+    /// Describe the template, starting from `template`. It is `timed` if it needs `start` or `on_time`.
+    fn traits(&self) -> Traits;
+
     /// Process the event of an input.
     fn run(&mut self, tick: &mut Tick) -> Outcome;
 
@@ -53,11 +57,6 @@ trait Behavior: Send {
     /// The network drains. Emit what is left.
     fn drain(&mut self, _tick: &mut Tick) -> Outcome {
         Ok(())
-    }
-
-    /// Whether the template needs `start` or `on_time`.
-    fn timed(&self) -> bool {
-        false
     }
 
     /// When to call `on_time`, in ns of the steady clock.
@@ -97,6 +96,14 @@ trait Behavior: Send {
 
     fn load(&mut self, _state: &[u8]) -> Result<(), BuildError> {
         Ok(())
+    }
+}
+
+/// Return the usual traits of a behavior. `Runner` adds the ports, and what all templates have in common.
+fn template(keeps: Keeps, gaps: GapEffect) -> Traits {
+    Traits {
+        keying: vec![Keying::PerDevice],
+        ..Traits::new(keeps, Flow::Delay, gaps, Values::Other)
     }
 }
 

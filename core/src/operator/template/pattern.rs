@@ -3,9 +3,10 @@
 use regex::{Captures, Regex};
 use serde::Deserialize;
 
-use super::{Behavior, Outcome, Tick};
+use super::{Behavior, Outcome, Tick, template};
 use crate::expr::document::{list, object};
 use crate::expr::{Fault, text};
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::value::Value;
 
 const MATCHES_MAX: usize = 65_536;
@@ -63,6 +64,10 @@ impl Match {
 }
 
 impl Behavior for Match {
+    fn traits(&self) -> Traits {
+        template(Keeps::All, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let value = tick.value();
         let text = text(&value)?;

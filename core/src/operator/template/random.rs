@@ -2,8 +2,9 @@
 
 use serde::Deserialize;
 
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
 use crate::event::root_trace;
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::registry::{DET_NONREPLAYABLE, DET_SEEDED_ENTROPY};
 use crate::value::Value;
 
@@ -18,6 +19,10 @@ pub(super) struct Random {
 }
 
 impl Behavior for Random {
+    fn traits(&self) -> Traits {
+        template(Keeps::Clocked, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         // The engine has no entropy of its own. The id and the time of an event differ between all runs and actors.
         let unique = || i128::from_le_bytes(root_trace(&tick.item.id)) as i64 ^ tick.now;

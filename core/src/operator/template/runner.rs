@@ -21,6 +21,7 @@ use crate::event::EventId;
 use crate::format_level::FormatLevel;
 use crate::operator::inbox::Verdict;
 use crate::operator::tick::inputs_of;
+use crate::operator::traits::{Dating, Drops, Flow, Traits};
 use crate::operator::{BuildError, Fate, Item, NUMBERED, Operator, Out, config, load, save};
 use crate::value::{UNVALIDATED, Value};
 
@@ -335,16 +336,25 @@ impl Runner {
 }
 
 impl Operator for Runner {
-    fn ports(&self) -> &'static [&'static str] {
-        &NUMBERED[..self.settings.inputs.len()]
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &NUMBERED[..self.settings.outputs.len()]
-    }
-
-    fn takes_events(&self) -> bool {
-        true
+    fn traits(&self) -> Traits {
+        let (own, inputs) = (self.behavior.traits(), self.settings.inputs.len());
+        Traits {
+            ports: &NUMBERED[..inputs],
+            sides: &NUMBERED[..self.settings.outputs.len()],
+            flow: match inputs {
+                0 => Flow::Delay,
+                1 => own.flow,
+                _ => Flow::Merge,
+            },
+            keying: vec![own.keying_of(0); inputs],
+            drops: Drops::ByValue,
+            dating: Dating::Unknown,
+            timed: own.timed || self.window(0).is_some(),
+            takes_events: true,
+            boundary: self.settings.window.is_some(),
+            has_side_results: true,
+            ..own
+        }
     }
 
     fn window(&self, _port: usize) -> Option<usize> {
@@ -352,10 +362,6 @@ impl Operator for Runner {
             .window
             .or(self.settings.queue)
             .map(NonZeroUsize::get)
-    }
-
-    fn boundary(&self) -> bool {
-        self.settings.window.is_some()
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
@@ -417,7 +423,7 @@ impl Operator for Runner {
     }
 
     fn run_timers(&mut self, run: bool, now: i64) {
-        self.started = run && self.timed();
+        self.started = run && self.traits().timed;
         self.woken = self.started.then_some(now);
     }
 
@@ -437,10 +443,6 @@ impl Operator for Runner {
 
     fn busy(&self) -> bool {
         !self.unsent.is_empty() || !self.failed.ticks.is_empty()
-    }
-
-    fn timed(&self) -> bool {
-        self.behavior.timed() || self.window(0).is_some()
     }
 
     fn deadline(&self) -> Option<i64> {

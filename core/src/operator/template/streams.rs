@@ -5,10 +5,11 @@ use std::num::NonZeroUsize;
 use serde::Deserialize;
 
 use super::frames::{BEGIN, DATA, END, ERROR, Frame, Reader, Stream, Streams, Writer};
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
 use crate::event::root_trace;
 use crate::expr::bytes;
 use crate::number::Number;
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::registry::DET_PROCESSING_CLOCK;
 use crate::value::Value;
 
@@ -23,6 +24,10 @@ pub(super) struct ToStream {
 }
 
 impl Behavior for ToStream {
+    fn traits(&self) -> Traits {
+        template(Keeps::All, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let (value, id) = (tick.value(), root_trace(&tick.item.id));
         let chunks = bytes(&value)?.chunks(self.chunk.get());
@@ -53,6 +58,11 @@ pub(super) struct Reading<R> {
 }
 
 impl<R: Reader + Send> Behavior for Reading<R> {
+    fn traits(&self) -> Traits {
+        // It counts the frames, and fails if one is missing.
+        template(R::KEEPS, GapEffect::Own)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         self.streams.read(&self.reader, tick)
     }
@@ -75,6 +85,8 @@ pub(super) struct FromStream {
 }
 
 impl Reader for FromStream {
+    const KEEPS: Keeps = Keeps::Clocked;
+
     fn frame(&self, stream: &mut Stream, frame: &Frame, tick: &mut Tick) -> Outcome {
         if stream.bytes > self.bytes_max {
             return Err(format!("the stream has more than {} bytes", self.bytes_max));
@@ -123,6 +135,8 @@ impl Rebatch {
 }
 
 impl Reader for Rebatch {
+    const KEEPS: Keeps = Keeps::All;
+
     fn frame(&self, stream: &mut Stream, frame: &Frame, tick: &mut Tick) -> Outcome {
         if frame.kind == DATA {
             stream.buffer.extend_from_slice(frame.body);
@@ -160,6 +174,8 @@ fn stats(stream: &Stream, error: Value, tick: &mut Tick) -> Outcome {
 }
 
 impl Reader for Measure {
+    const KEEPS: Keeps = Keeps::Clocked;
+
     fn frame(&self, stream: &mut Stream, frame: &Frame, tick: &mut Tick) -> Outcome {
         stream.writer.write(frame.kind, frame.body, tick)?;
         if frame.kind == END {
@@ -187,6 +203,10 @@ pub(super) struct Pace {
 }
 
 impl Behavior for Pace {
+    fn traits(&self) -> Traits {
+        template(Keeps::Clocked, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let value = tick.value();
         let frame = Frame::read(&value)?;

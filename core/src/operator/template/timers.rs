@@ -6,7 +6,8 @@ use jiff::{Timestamp, ZonedDateTime};
 use serde::{Deserialize, Serialize};
 
 use super::schedule::Schedule;
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::registry::DET_PROCESSING_CLOCK;
 use crate::value::Value;
 
@@ -38,6 +39,10 @@ pub(super) struct Delay {
 }
 
 impl Behavior for Delay {
+    fn traits(&self) -> Traits {
+        template(Keeps::Clocked, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         tick.due = tick.now.saturating_add(self.wait);
         tick.pass(0)
@@ -83,6 +88,13 @@ impl Interval {
 }
 
 impl Behavior for Interval {
+    fn traits(&self) -> Traits {
+        Traits {
+            timed: true,
+            ..template(Keeps::Clocked, GapEffect::Lasting { is_keyed: false })
+        }
+    }
+
     fn run(&mut self, _tick: &mut Tick) -> Outcome {
         Ok(())
     }
@@ -92,10 +104,6 @@ impl Behavior for Interval {
         let first = if self.now { tick.now } else { next };
         self.progress.next = Some(self.progress.next.map_or(first, |saved| saved.min(next)));
         Ok(())
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {
@@ -149,6 +157,13 @@ impl Cron {
 }
 
 impl Behavior for Cron {
+    fn traits(&self) -> Traits {
+        Traits {
+            timed: true,
+            ..template(Keeps::Clocked, GapEffect::Lasting { is_keyed: false })
+        }
+    }
+
     fn run(&mut self, _tick: &mut Tick) -> Outcome {
         Ok(())
     }
@@ -158,10 +173,6 @@ impl Behavior for Cron {
         self.plan(self.progress.next.map_or(tick.wall, |_| self.progress.seen));
         self.look = tick.now;
         Ok(())
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {
@@ -222,6 +233,10 @@ pub(super) struct Now {
 }
 
 impl Behavior for Now {
+    fn traits(&self) -> Traits {
+        template(Keeps::Clocked, GapEffect::Nothing)
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let local = ZonedDateTime::new(timestamp(tick.wall), self.zone.0.clone());
         let text = strtime::format(&self.format.0, &local).map_err(|error| error.to_string())?;

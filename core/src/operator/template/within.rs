@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Behavior, Outcome, Tick, keeps};
+use super::{Behavior, Outcome, Tick, keeps, template};
 use crate::expr::{Expr, MISSING};
+use crate::operator::traits::{GapEffect, Keeps, Traits};
 use crate::value::Value;
 
 const INSIDE: usize = 0;
@@ -26,6 +27,10 @@ struct State {
 }
 
 impl Behavior for Within {
+    fn traits(&self) -> Traits {
+        template(Keeps::All, GapEffect::Lasting { is_keyed: false })
+    }
+
     fn run(&mut self, tick: &mut Tick) -> Outcome {
         let mut known = self.state.known.clone();
         known.resize(self.axes.len(), [None; 4]);

@@ -3,6 +3,7 @@
 use serde::Deserialize;
 
 use crate::expr::{Expr, Fault};
+use crate::operator::traits::Dating;
 use crate::operator::{BuildError, Item};
 use crate::value::Value;
 
@@ -137,6 +138,15 @@ pub(in crate::operator) struct Clock {
 }
 
 impl Clock {
+    /// Return `Traits::ports` of a stage with one input.
+    pub(in crate::operator) fn port_names(&self) -> &'static [&'static str] {
+        &["in", "watermark"][..=usize::from(self.watermark)]
+    }
+
+    pub(in crate::operator) fn dating(&self) -> Dating {
+        self.time.as_ref().map_or(Dating::Items, |_| Dating::Values)
+    }
+
     /// Compile the settings.
     pub(in crate::operator) fn compile(settings: &TimeSettings) -> Result<Self, BuildError> {
         let below = |given: Option<i64>, least: i64| given.is_some_and(|ns| ns < least);

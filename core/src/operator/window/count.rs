@@ -9,6 +9,7 @@ use super::content::Content;
 use crate::format_level::FormatLevel;
 use crate::number::Number;
 use crate::operator::keyed::{Entry, Key, Keyed, keys_default};
+use crate::operator::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Traits, Values};
 use crate::operator::{
     BuildError, Fold, Item, Operator, Out, StateGaps, Table, Trail, config, load, save,
 };
@@ -139,11 +140,22 @@ impl CountWindow {
 }
 
 impl Operator for CountWindow {
-    fn ports(&self) -> &'static [&'static str] {
-        if self.settings.trigger {
-            &["in", "trigger"]
-        } else {
-            &["in"]
+    fn traits(&self) -> Traits {
+        let plain = Traits {
+            broadcast: Broadcast::Further,
+            expiry: Expiry::Keys,
+            ..Traits::new(Keeps::Count, Flow::Pass, GapEffect::Own, Values::Aggregated)
+        };
+        if !self.settings.trigger {
+            return plain;
+        }
+        Traits {
+            ports: &["in", "trigger"],
+            flow: Flow::Delay,
+            gaps: GapEffect::Held,
+            further_gaps: Some(GapEffect::Own),
+            collects: true,
+            ..plain
         }
     }
 

@@ -125,6 +125,14 @@ impl Frame {
         }
     }
 
+    /// Return an upper bound of the length of a window.
+    pub(super) fn longest(&self) -> i64 {
+        match self {
+            Self::Even { width, .. } => *width,
+            Self::Calendar(calendar) => calendar.longest,
+        }
+    }
+
     /// Whether every time is in a window.
     pub(super) fn is_gapless(&self) -> bool {
         match self {
@@ -174,6 +182,8 @@ enum Unit {
 pub(super) struct Calendar {
     unit: Unit,
     count: i32,
+    /// An upper bound of their length, ns.
+    longest: i64,
     zone: TimeZone,
     /// The window that was used last.
     last: Cell<(i64, i64)>,
@@ -186,13 +196,13 @@ impl Calendar {
         let digits = every.len() - every.trim_start_matches(|c: char| c.is_ascii_digit()).len();
         let (number, unit) = every.split_at(digits);
         let number: i32 = number.parse().unwrap_or(0);
-        let (unit, each) = match unit {
-            "d" => (Unit::Day, 1),
-            "w" => (Unit::Week, 1),
-            "mo" => (Unit::Month, 1),
-            "q" => (Unit::Month, 3),
-            "y" => (Unit::Month, 12),
-            _ => (Unit::Day, 0),
+        let (unit, each, days_max) = match unit {
+            "d" => (Unit::Day, 1, 1),
+            "w" => (Unit::Week, 1, 7),
+            "mo" => (Unit::Month, 1, 31),
+            "q" => (Unit::Month, 3, 92),
+            "y" => (Unit::Month, 12, 366),
+            _ => (Unit::Day, 0, 0),
         };
         if !(1..=COUNT_MAX).contains(&number) || each == 0 {
             return Err(BuildError(format!(
@@ -200,8 +210,11 @@ impl Calendar {
                  for hours and less give width in ns"
             )));
         }
+        // Daylight saving time adds at most two hours.
+        let hours = i64::from(number) * days_max * 24 + 2;
         Ok(Self {
             unit,
+            longest: hours.saturating_mul(4 * QUARTER_HOUR),
             count: number * each,
             zone: crate::zone::named(zone).map_err(BuildError)?,
             last: Cell::new((0, 0)),

@@ -19,6 +19,7 @@ use self::known_keys::Known;
 pub(super) use self::known_keys::Memory;
 use self::pause::{Deferred, Input, Pause, without_pause};
 use super::content::{Before, Content};
+use super::frame::Frame;
 use super::slice::{Fit, Pane, Place, Shape, Slices};
 use super::summary::Summary;
 use crate::chunk::Chunk;
@@ -29,6 +30,7 @@ use crate::operator::keyed::{Key, Keyed, Undone};
 use crate::operator::outages::Outages;
 use crate::operator::producers::{Usage, party_of};
 use crate::operator::sorted::Sorted;
+use crate::operator::traits::{Keeps, Traits, Updates, Values};
 use crate::operator::watermark::{
     self, Arrival, Beat, Clock, NOTHING, Results, UNKNOWN, Waiting, Watermarks,
 };
@@ -536,20 +538,26 @@ fn reject(mut item: Item, reason: DropReason, out: &mut Out) {
 }
 
 impl<S: Shape> Operator for Windowed<S> {
-    fn ports(&self) -> &'static [&'static str] {
-        if self.watermarks.clock.watermark {
-            &["in", "watermark"]
-        } else {
-            &["in"]
+    fn traits(&self) -> Traits {
+        let (gap, has_meters) = (self.shape.gap() + 1, self.content.has_meters());
+        let (keeps, updates) = match self.shape.frame().map(Frame::longest) {
+            Some(ns) => (Keeps::Window { ns, has_meters }, Updates::Replace),
+            None => (Keeps::Session { gap }, Updates::Combine),
+        };
+        Traits {
+            ports: self.watermarks.clock.port_names(),
+            sides: &["late"],
+            updates,
+            dating: self.watermarks.clock.dating(),
+            collects: true,
+            timed: true,
+            added_tables: 1 + usize::from(self.content.holds_values()),
+            ..Traits::on_event_time(keeps, Values::Aggregated)
         }
     }
 
     fn connect_side(&mut self) {
         self.watermarks.clock.has_late_route = true;
-    }
-
-    fn sides(&self) -> &'static [&'static str] {
-        &["late"]
     }
 
     fn lead(&mut self, lead: Lead) {
@@ -584,10 +592,6 @@ impl<S: Shape> Operator for Windowed<S> {
             return Ran::Alone(chunk.len(), chunk);
         }
         self.take_rows(port, chunk, out)
-    }
-
-    fn timed(&self) -> bool {
-        true
     }
 
     fn deadline(&self) -> Option<i64> {
@@ -653,10 +657,6 @@ impl<S: Shape> Operator for Windowed<S> {
         tables.extend(self.content.holds_values().then_some(self.outages.table()));
         tables.push(&mut self.deferred);
         tables
-    }
-
-    fn added_tables(&self) -> usize {
-        1 + usize::from(self.content.holds_values())
     }
 
     fn save(&self, _level: FormatLevel) -> Result<Vec<u8>, BuildError> {

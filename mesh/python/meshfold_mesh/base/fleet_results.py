@@ -14,18 +14,7 @@ __all__ = ("require_choice_of_results",)
 #: What the values at a stage are: those of a fleet, by device or by a shared key, or windows of such a key.
 _Values: TypeAlias = Literal["other", "devices", "shared", "provisional"]
 _ORDER: Final[tuple[_Values, ...]] = ("other", "devices", "shared", "provisional")
-#: The stages that take provisional results; see `core/src/operator/flow.rs`.
-_TAKE_UPDATES: Final = (
-    "connection",
-    "foreign",
-    "key",
-    "map",
-    "mark",
-    "partition",
-    "repair",
-    "union",
-    "window_time",
-)
+#: What an error calls a stage, if its kind would not tell a user.
 _NAMES: Final = {
     "rolling": "an aggregate",
     "sort": "a stage with out_of_orderness",
@@ -41,19 +30,12 @@ def _ways(stage: StageInfo) -> list[str]:
     return [function.partition(" ")[0] for function in functions]
 
 
-def _shares_keys(stage: StageInfo) -> bool:
-    if stage.kind != "key":
-        return "key" in _ways(stage)
-    form = stage.config["expr"]
-    return not (stage.config.get("per_device") or (isinstance(form, dict) and "device" in form))
-
-
 def _after(name: str, info: OperatorInfo, stage: StageInfo, values: _Values) -> _Values:
-    if stage.kind in ("first_result", "final_result"):
+    if stage.traits.chooses_results:
         return "other" if values == "provisional" else values
     if values == "provisional":
         dropping = [way for way in _ways(stage) if way in ("filter", "flat_map")]
-        if dropping or stage.kind not in _TAKE_UPDATES:
+        if not stage.traits.takes_provisional and info.label != "connect":
             what = dropping[0] if dropping else _NAMES.get(stage.kind, stage.kind)
             first = 'put .results("first") before it'
             final = '.results("final")'
@@ -67,9 +49,9 @@ def _after(name: str, info: OperatorInfo, stage: StageInfo, values: _Values) -> 
                 fix=f"{first} to act on time, on a result that may be incomplete, or {final} to wait",
                 item="results",
             )
-    if values == "devices" and _shares_keys(stage):
+    if values == "devices" and stage.traits.shares_keys:
         return "shared"
-    is_window = stage.kind == "window_time" and not stage.config["clock"].get("watermark")
+    is_window = stage.traits.keeps == "window" and not stage.config["clock"].get("watermark")
     return "provisional" if values == "shared" and is_window else values
 
 

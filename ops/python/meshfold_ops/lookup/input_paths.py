@@ -13,15 +13,15 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.operators import expressions
-from meshfold_core.operators.stage import STATELESS, Stage
+from meshfold_core.operators.stage import Stage, all_traits, traits_of
 from meshfold_core.query.rows import OperatorRow
+from meshfold_native import StageTraits
 
 __all__ = ("InputPath", "Key", "KeyFunction", "Lookup", "input_paths")
 
 #: A device and a key.
 Key = tuple[str | None, str | None]
 
-_WINDOWS: Final = ("window_time", "window_session")
 _KEYED_BY: Final = ("key", "key_per_device")
 _KEY_OF_EVENT: Final = expressions.struct(device=expressions.device, key=expressions.key)
 
@@ -45,7 +45,7 @@ class KeyFunction(NamedTuple):
                 knows_key=self.knows_key and ways.isdisjoint(_KEYED_BY),
                 knows_filters=self.knows_filters and ways.isdisjoint(("filter", "flat_map")),
             )
-        if kind == "lookup_join" or kind in _WINDOWS:
+        if kind == "lookup_join" or _is_window(kind, config):
             return self._replace(knows_value=False)
         if kind not in ("filter", "key", "map"):
             return self
@@ -117,14 +117,15 @@ def input_paths(operator: OperatorRow) -> list[InputPath] | None:
     None unless each result comes from the events with its time, or with a time in its window.
     """
     stages = [(stage["kind"], stage["with"]) for stage in operator.stages]
-    if not _keeps_times(stages):
+    # The node may have a later version, with stages that this one does not know.
+    if (traits := all_traits(operator.stages)) is None or not _keeps_times(traits):
         return None
     ports = sum(kind == "lookup_join" or _has_watermark_route(config) for kind, config in stages)
     routes = iter(operator.inputs)
     paths = [InputPath(next(routes))]
     follows_window = False
     for kind, config in stages:
-        follows_window |= kind in _WINDOWS
+        follows_window |= _is_window(kind, config)
         if kind == "union":
             paths += [InputPath(next(routes)) for _ in range(len(operator.inputs) - ports - 1)]
         elif kind == "lookup_join":
@@ -136,22 +137,22 @@ def input_paths(operator: OperatorRow) -> list[InputPath] | None:
     return paths
 
 
-def _keeps_times(stages: Sequence[tuple[str, Mapping[str, Any]]]) -> bool:
+def _keeps_times(traits: Sequence[StageTraits]) -> bool:
     """Return whether no stage changes times or has another state, and the stage of each input is clear."""
-    kinds = [kind for kind, _ in stages]
-    sets_time = any(
-        "time" in config.get("clock", ())
-        or any(name.startswith("time ") for name in config.get("functions", ()))
-        for _, config in stages
-    )
-    windows = [place for place, kind in enumerate(kinds) if kind in _WINDOWS]
+    unions = [place for place, own in enumerate(traits) if own.values == "merged"]
+    windows = [place for place, own in enumerate(traits) if own.is_event_window]
     return (
-        not sets_time
-        and set(kinds) <= {*STATELESS, *_WINDOWS, "lookup_join"}
-        and kinds.count("union") <= 1
+        not any(own.sets_time for own in traits)
+        and all(own.is_event_window or own.keeps in ("nothing", "table") for own in traits)
+        and len(unions) <= 1
         and len(windows) <= 1
-        and not (windows and "union" in kinds[windows[0] :])
+        and not (windows and unions and unions[0] > windows[0])
     )
+
+
+def _is_window(kind: str, config: Mapping[str, Any]) -> bool:
+    traits = traits_of(kind, config)
+    return traits is not None and traits.is_event_window
 
 
 def _has_watermark_route(config: Mapping[str, Any]) -> bool:

@@ -4,11 +4,11 @@ The device decides, or else the key. In a table or a trigger, an event that lack
 devices or keys, so every partition may need it.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal, TypeAlias
 
 from meshfold_core.model.route import Route
-from meshfold_native import OperatorInfo
+from meshfold_native import OperatorInfo, StageTraits
 
 __all__ = ("DEVICE_FIRST", "KeyParts", "Keyless", "is_table", "key_parts", "keyless_policy")
 
@@ -19,21 +19,18 @@ Keyless: TypeAlias = Literal["first", "broadcast", "reject"]
 KeyParts: TypeAlias = tuple[Literal["device", "key"], ...]
 DEVICE_FIRST: Final[KeyParts] = ("device", "key")
 
-#: The stages in which an event without a key applies to all keys, on any input or on all but the first.
-_ON_ANY_INPUT: Final = frozenset(["join_latest", "switch"])
-_ON_FURTHER_INPUTS: Final = _ON_ANY_INPUT | {"lookup_join", "sample", "take", "window_count"}
 _FIRST_PORTS: Final = ("in", "left")
 
 
 def keyless_policy(route: Route[Any], operators: Sequence[OperatorInfo]) -> Keyless:
     """Return the policy for an input of these operators."""
-    needs = _needs(route, operators, set())
+    needs = _needs(route, operators, set(), lambda traits: traits.broadcast != "never")
     return needs.pop() if len(needs) == 1 else "reject" if needs else "first"
 
 
 def is_table(route: Route[Any], operators: Sequence[OperatorInfo]) -> bool:
     """Return whether lookups are the only readers of an input, so that its events cause no results."""
-    return _needs(route, operators, set(), frozenset(["lookup_join"])) == {"broadcast"}
+    return _needs(route, operators, set(), lambda traits: traits.keeps == "table") == {"broadcast"}
 
 
 def key_parts(policies: Mapping[Route[Any], Keyless]) -> dict[Route[Any], KeyParts]:
@@ -55,23 +52,23 @@ def _needs(
     route: Route[Any],
     operators: Sequence[OperatorInfo],
     seen: set[Route[Any]],
-    with_side_inputs: frozenset[str] = _ON_FURTHER_INPUTS,
+    has_side_inputs: Callable[[StageTraits], bool],
 ) -> set[Keyless]:
     """Return what each reader of a route needs, directly or through internal routes."""
     seen.add(route)
     needs: set[Keyless] = set()
     for operator in operators:
-        kinds = [stage.kind for stage in operator.stages]
         sink = operator.sink
         for port in operator.inputs:
             if port.route != route:
                 continue
-            if port.port not in _FIRST_PORTS and not with_side_inputs.isdisjoint(kinds[port.stage :][:1]):
+            traits = [stage.traits for stage in operator.stages[port.stage :]]
+            if port.port not in _FIRST_PORTS and any(map(has_side_inputs, traits[:1])):
                 needs.add("broadcast")
-            elif not _ON_ANY_INPUT.isdisjoint(kinds[port.stage :]):
+            elif any(own.broadcast == "all" for own in traits):
                 needs.add("reject")
             elif sink is None or sink.addr.layer != "internal":
                 needs.add("first")
             elif sink not in seen:
-                needs |= _needs(sink, operators, seen, with_side_inputs) or {"first"}
+                needs |= _needs(sink, operators, seen, has_side_inputs) or {"first"}
     return needs

@@ -42,7 +42,6 @@ from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
     depends_on_clock,
     filters_windows,
     rebuild_needs,
-    sets_key,
     source_digests,
     window_widths,
 )
@@ -89,20 +88,6 @@ LATEST_BYTES_MAX: Final = 256 * 1024
 _LATEST: Final = "latest "
 _KEPT: Final = "kept "
 _OWN_KEY: Final = {"full_key": True}
-_WITHOUT_KEYED_STATE: Final = frozenset(
-    [
-        "announcer",
-        "filter",
-        "final_result",
-        "foreign",
-        "lookup_join",
-        "map",
-        "mark",
-        "partition",
-        "repair",
-        "union",
-    ]
-)
 _KEY_PARTS: Final = (_OWN_KEY, {"key": True}, {"device": True})
 #: Maximum number of steps with actor results before the task returns to its inputs.
 RESULT_STEPS_MAX: Final = 16
@@ -212,7 +197,9 @@ class OperatorWiring:
             _check_placeholders(name, read, written)
             require_choice_of_results(name, graph, inputs)
             timed = tuple(r for r in inputs if wants_progress(graph, r))
-            changes_keys = any(sets_key(stage) for operator in graph.operators() for stage in operator.stages)
+            changes_keys = any(
+                stage.traits.sets_key for operator in graph.operators() for stage in operator.stages
+            )
             routes = tuple(known_routes(graph))
             stateful = [own for own in dependencies.operators if not is_stateless(dependencies, own)]
             needs = rebuild_needs(dependencies, read, stateful, has_side_effects=actors.has_side_effects)
@@ -249,8 +236,8 @@ class OperatorWiring:
 def _has_keyed_state(stages: Iterable[StageInfo]) -> bool:
     """Return whether any of these stages has a state for the keys that enter the first one."""
     return any(
-        stage.kind not in _WITHOUT_KEYED_STATE
-        for stage in itertools.takewhile(lambda stage: not sets_key(stage), stages)
+        stage.traits.keeps not in ("nothing", "table")
+        for stage in itertools.takewhile(lambda stage: not stage.traits.sets_key, stages)
     )
 
 
@@ -259,9 +246,9 @@ def _referred(operator: OperatorInfo) -> list[Route[Any]]:
     joins = {
         number
         for number, stage in enumerate(operator.stages)
-        if (stage.kind == "join_latest" and stage.config.get("by", [_OWN_KEY])[0] != _OWN_KEY)
+        if (stage.traits.keeps == "latest" and stage.config.get("by", [_OWN_KEY])[0] != _OWN_KEY)
         or (
-            stage.kind == "lookup_join"
+            stage.traits.keeps == "table"
             and stage.config.get("by", [_OWN_KEY])[0] not in _KEY_PARTS
             and _has_keyed_state(operator.stages[number + 1 :])
         )
@@ -393,10 +380,8 @@ class OperatorsTask(Task):
         self.uses_clock = actors.has_side_effects or uses_clock(
             self._graph, has_live_inputs=bool(wiring.live_inputs)
         )
-        kinds = {stage.kind for info in self._graph.operators() for stage in info.stages}
-        self.has_windows = not kinds.isdisjoint(
-            ("interval_join", "left_join", "lookup_join", "sort", "window_session", "window_time")
-        )
+        stages = (stage for info in self._graph.operators() for stage in info.stages)
+        self.has_windows = any(stage.traits.waits_for_origins for stage in stages)
         self.progress = OutputProgress(
             self._graph, wiring.inputs, wiring.reported_outputs, siblings, context.epoch_seed
         )

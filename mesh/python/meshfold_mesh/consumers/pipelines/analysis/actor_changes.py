@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from meshfold_core.kernel.initial_events import digest_of
 from meshfold_core.model.route import Route
-from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import is_stateless
 from meshfold_native import OperatorInfo
@@ -36,8 +35,8 @@ def digest(value: object) -> bytes:
 
 
 def _ends_with_window(operator: OperatorInfo) -> bool:
-    kinds = [stage.kind for stage in operator.stages if stage.kind not in STATELESS]
-    return bool(kinds) and kinds[-1] in ("window_session", "window_time")
+    stateful = [stage.traits for stage in operator.stages if not stage.traits.is_stateless]
+    return bool(stateful) and stateful[-1].is_event_window
 
 
 def actor_definitions(
@@ -61,7 +60,7 @@ def actor_definitions(
         timing = [
             sorted(item for item in stage.config.items() if item[0] != "aggregate")
             for stage in graph.operators[name].stages
-            if stage.kind.startswith("window_")
+            if stage.traits.is_event_window or stage.traits.keeps == "count"
         ]
         return ActorDefinition(own[name], digest(upstream), digest(timing) if timing else b"")
 

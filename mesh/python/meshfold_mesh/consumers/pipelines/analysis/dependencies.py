@@ -51,7 +51,9 @@ class Dependencies:
     def merged_routes(self) -> set[Route[Any]]:
         """Return the routes whose events may meet in one input of a stage."""
         unions = [
-            name for name, info in self.operators.items() if any(s.kind == "union" for s in info.stages)
+            name
+            for name, info in self.operators.items()
+            if any(s.traits.values == "merged" for s in info.stages)
         ]
         shared = [
             route

@@ -22,7 +22,6 @@ from typing import Any, Final
 from meshfold_core.durations import to_seconds
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import UNBOUNDED_NS, Route, max_age_ns
-from meshfold_core.operators.stage import STATELESS
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, progress_batch, stop_seq
@@ -65,7 +64,7 @@ def _stages_hash(route: Route[Any], operators: Sequence[OperatorInfo]) -> int:
         for info in operators:
             if written in (info.sink, *(side.route for side in info.sides)):
                 routes += [port.route for port in info.inputs if port.route not in routes]
-                if kinds := [stage.kind for stage in info.stages if stage.kind not in STATELESS]:
+                if kinds := [stage.kind for stage in info.stages if not stage.traits.is_stateless]:
                     stages.add((info.name, *kinds))
     return zlib.crc32(repr(sorted(stages)).encode())
 

@@ -5,25 +5,19 @@ This module uses no network and no clock.
 
 from collections.abc import Collection, Sequence
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
 from meshfold_core.operators.operator import Installed
-from meshfold_core.operators.stage import JOINS, STATELESS
 from meshfold_core.operators.stage_shapes import shapes_of
 from meshfold_mesh.consumers.pipelines.analysis.actor_changes import digest
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.analysis.lookback import (
-    is_clocked,
-    open_ns,
-    rebuilt_from,
-    window_before_ns,
-)
+from meshfold_mesh.consumers.pipelines.analysis.lookback import rebuilt_from, window_before_ns
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import ANNOUNCER
 from meshfold_mesh.consumers.pipelines.analysis.read_time import is_read_time
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_native import InputInfo, OperatorInfo, StageInfo, notes
+from meshfold_native import InputInfo, OperatorInfo, notes
 
 __all__ = (
     "RebuildNeeds",
@@ -31,13 +25,10 @@ __all__ = (
     "filters_windows",
     "is_window_output",
     "rebuild_needs",
-    "sets_key",
     "source_digests",
     "unstored_inputs",
     "window_widths",
 )
-
-_TABLE_JOINS: Final = ("join_latest", "lookup_join")
 
 
 class RebuildNeeds(NamedTuple):
@@ -82,8 +73,9 @@ def is_window_output(graph: Dependencies, route: Route[Any]) -> bool:
     writers = [graph.operators[name] for name in graph.writers.get(route, ())]
     if len(writers) != 1 or route in graph.sources or writers[0].sink != route:
         return False
-    kinds = [stage.kind for stage in writers[0].stages if stage.kind not in STATELESS or sets_key(stage)]
-    return bool(kinds) and kinds[-1] in ("window_session", "window_time")
+    traits = (stage.traits for stage in reversed(writers[0].stages))
+    last = next((own for own in traits if own.sets_key or not own.is_stateless), None)
+    return last is not None and last.is_event_window
 
 
 def filters_windows(graph: Dependencies, route: Route[Any]) -> bool:
@@ -91,8 +83,8 @@ def filters_windows(graph: Dependencies, route: Route[Any]) -> bool:
     if not is_window_output(graph, route):
         return False
     (name,) = graph.writers[route]
-    stages = takewhile(lambda stage: stage.kind in STATELESS, reversed(graph.operators[name].stages))
-    return any(stage.kind == "filter" or _calls(stage, "filter ", "flat_map ") for stage in stages)
+    stages = takewhile(lambda stage: stage.traits.is_stateless, reversed(graph.operators[name].stages))
+    return any(stage.traits.selects for stage in stages)
 
 
 def window_widths(graph: Dependencies, outputs: Sequence[Route[Any]]) -> dict[str, int]:
@@ -102,24 +94,14 @@ def window_widths(graph: Dependencies, outputs: Sequence[Route[Any]]) -> dict[st
     }
 
 
-def sets_key(stage: StageInfo) -> bool:
-    """Return whether a stage gives events another key."""
-    return stage.kind == "key" or _calls(stage, "key ", "key_per_device ")
-
-
-def _calls(stage: StageInfo, *ways: str) -> bool:
-    functions: list[str] = stage.config.get("functions", []) if stage.kind == "foreign" else []
-    return any(function.startswith(ways) for function in functions)
-
-
 def depends_on_clock(graph: Dependencies, names: Collection[str]) -> bool:
     """Return whether operators depend on what an actor has emitted by the clock, which is not stored."""
     actors = {*names, *graph.before(names).operators} & graph.actors.keys()
-    return any(is_clocked(stage) for name in actors for stage in graph.operators[name].stages)
+    return any(stage.traits.keeps == "clocked" for name in actors for stage in graph.operators[name].stages)
 
 
 def _is_table_port(operator: OperatorInfo, port: InputInfo) -> bool:
-    return bool(operator.stages) and operator.stages[port.stage].kind in _TABLE_JOINS and port.port != "left"
+    return port.port not in ("in", "left") and operator.stages[port.stage].traits.keeps in ("latest", "table")
 
 
 def unstored_inputs(graph: Dependencies, inputs: Sequence[Route[Any]], name: str) -> list[Route[Any]]:
@@ -132,7 +114,9 @@ def unstored_inputs(graph: Dependencies, inputs: Sequence[Route[Any]], name: str
     def is_table(route: Route[Any]) -> bool:
         readers = (graph.operators[other] for other in (name, *graph.before([name]).operators))
         tables = [port.route for reader in readers for port in reader.inputs if _is_table_port(reader, port)]
-        only_joins = all(stage.kind in JOINS or not open_ns(stage) for stage in info.stages)
+        only_joins = all(
+            stage.traits.values == "joined" or not stage.traits.usual_reach_ns for stage in info.stages
+        )
         return only_joins or route in graph.upstream(tables).routes
 
     needed = rebuilt_from(graph, inputs, name)
@@ -152,7 +136,8 @@ def _age_ns(graph: Dependencies, name: str, route: Route[Any]) -> int:
         if any(_is_table_port(info, port) for port in ports):
             return END_OF_TIME_NS
         if ports or info is graph.operators[name]:
-            age_ns += sum(map(open_ns, info.stages[min((port.stage for port in ports), default=0) :]))
+            stages = info.stages[min((port.stage for port in ports), default=0) :]
+            age_ns += sum(stage.traits.usual_reach_ns for stage in stages)
     return age_ns
 
 

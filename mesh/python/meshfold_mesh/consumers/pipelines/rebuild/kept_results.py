@@ -100,7 +100,7 @@ class KeptResults:
                 stage
                 for name in dependencies.upstream([route]).operators
                 for stage in dependencies.operators[name].stages
-                if stage.kind in ("window_session", "window_time")
+                if stage.traits.is_event_window
             ]
             for address, route in self._outputs.items()
         }
