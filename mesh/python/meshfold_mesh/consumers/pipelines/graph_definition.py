@@ -226,29 +226,30 @@ class GraphDefinition(TaskDefinition):
         """Decide whether this version may replace the saved state, before anything is written."""
         head = graph.head
         lost = graph.task.lost_state()
-        passed = graph.offset.offset if graph.rewind is None else graph.rewind.passed
+        passed = graph.offset.offset if graph.replay.rewind is None else graph.replay.rewind.passed
         if lost is None or passed is None:
             return
-        if self._spec.rebuild_needs is not None and graph.rewind is None:
+        if self._spec.rebuild_needs is not None and graph.replay.rewind is None:
             stored_ns = head.first_offset.stream_offset.time_ns, head.stored_ns
             node = context.me.name if checkpoints.is_local else ""
             await require_no_loss(context, self, lost.change, lost.needs, stored_ns=stored_ns, node=node)
         self.admit_rebuild()
         _log.warning("%s rebuilds its state: %s", self.name.text, lost.change or "it has a new operator")
-        continued = [*lost.retimed, *(graph.rewind.continued if graph.rewind else ())]
+        continued = [*lost.retimed, *(graph.replay.rewind.continued if graph.replay.rewind else ())]
         await self._load_closed_windows(context, checkpoints, graph, continued)
-        new = [route for route in self.inputs if route in graph.new_inputs]
+        new = [route for route in self.inputs if route in graph.replay.new_inputs]
         is_readable = context.log.reachable or all(route.local for route in new)
         if new and is_readable and not head.start and graph.task.can_replay(lost.kept):
             filters = {} if self.partitioner is None else self.partitioner.filters(int(self.name.task))
-            graph.extended_offset = await extended_offset(context.log, passed, new, head.stored_ns, filters)
+            offset = await extended_offset(context.log, passed, new, head.stored_ns, filters)
+            graph.replay.include_new_inputs(offset)
 
     async def _load_closed_windows(
         self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph, addresses: Sequence[str]
     ) -> None:
         dependencies = Dependencies(graph.graph)
         for address in addresses:
-            graph.closed.forget(address)
+            graph.results.closed.forget(address)
         for route in self.outputs if context.log.reachable else ():
             is_stored = route.has_history and not route.local and route.address in graph.head.marks.newest
             if is_stored and route.address in addresses and is_window_output(dependencies, route):
@@ -256,14 +257,14 @@ class GraphDefinition(TaskDefinition):
                     async with asyncio.timeout(QUERY_S):
                         await checkpoints.wait_until_stored()
                     scanner = context.durable.scanner(route, QUERY_S)
-                    await graph.closed.load(scanner, checkpoints.producer, checkpoints.state.outputs)
+                    await graph.results.closed.load(scanner, checkpoints.producer, checkpoints.state.outputs)
                 except (GrantDenied, TimeoutError) as error:
                     _log.warning("%s may publish a window again: %r", self.name.text, error)
 
     async def _start_live(
         self, context: RunContext, scope: Scope, graph: TaskGraph, inputs: TaskInputs
     ) -> None:
-        rewind = graph.rewind
+        rewind = graph.replay.rewind
         routes = self.live_inputs
         streams: list[EventStream[Any]] = []
         if rewind is not None and rewind.is_silent:
@@ -282,7 +283,7 @@ class GraphDefinition(TaskDefinition):
         spec = self._spec
         head = graph.head
         seeker = None if head.has_offset or spec.start is None else Seeker.of(spec.start)
-        offset = graph.start_offset()
+        offset = graph.replay.start_offset(graph.offset.offset)
         if context.partitions is None:
             log_reader = context.log.follow(
                 spec.inputs,

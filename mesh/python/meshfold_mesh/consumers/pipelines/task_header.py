@@ -119,6 +119,35 @@ class TaskHeader(msgspec.Struct, array_like=True):
         self.recomputed_ns = since_ns
         self.is_recomputing = True
 
+    def begin_rewind(self, rewind: Rewind) -> None:
+        """Make the next run a rewind. It finds out anew which input is missing."""
+        self.missing = MissingInput(affected_until_ns=self.missing.affected_until_ns if rewind.kept else {})
+        self.rewind = rewind
+
+    def end_rewind(self, rewind: Rewind, recomputed: dict[str, int]) -> None:
+        """Let the next run continue where the task was before.
+
+        :param recomputed: see `ResultMarks`
+        """
+        marks = self.marks
+        self.marks = ResultMarks(marks.newest, recomputed, marks.repeated_ns if rewind.is_silent else 0)
+        self.rewind = None
+        # A rebuild restores the announcers, which then do not know the origins that the replay has reported.
+        self.epoch_seed = self.state_id + rewind.began_ns.to_bytes(8)
+
+    def end_backfill(self) -> None:
+        """Let the next run publish all results."""
+        self.backfill = None
+
+    def extend_back_to(self, since_ns: int) -> None:
+        """Move the start of the state, and that of its backfill, back to a time."""
+        if (backfill := self.backfill) is not None:
+            backfill.since_ns = min(backfill.since_ns or 0, since_ns)
+            self.backfill = backfill if since_ns else None
+        first = self.first_offset
+        if since_ns < max(first.since_ns or 0, first.stream_offset.time_ns):
+            self.start = b""
+
     def begin_incarnation(self) -> None:
         """Give the outputs new ids."""
         self.incarnation = self.state_id + os.urandom(8 - STATE_ID_BYTES)

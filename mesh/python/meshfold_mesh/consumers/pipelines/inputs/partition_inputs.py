@@ -32,7 +32,7 @@ class PartitionInputs(TaskInputs):
         self._partition = reader
         #: the batches whose progress is in the last work item
         self._reported_batches = 0
-        rewind = graph.rewind
+        rewind = graph.replay.rewind
         if rewind is not None and not reader.replay_until(rewind.passed):
             graph.rebuild.missing.add(InputGap(ALL_INPUTS, rewind.began_ns))
 

@@ -30,10 +30,10 @@ class StoredTables:
     def __init__(self, context: RunContext, graph: TaskGraph, *, reads_outboxes: bool) -> None:
         self._graph = graph.graph
         self._log = log = context.log
-        is_replay = graph.rewind is not None or not graph.head.has_offset
+        is_replay = graph.replay.rewind is not None or not graph.head.has_offset
         tables = [r for r in graph.spec.inputs if is_replay and preload_table(graph.graph, r, [])]
         #: Whether the task must not wait for the broker. It then reports the versions that come late.
-        self._works_offline = graph.rewind is None and bool(reads_outboxes or graph.spec.live_inputs)
+        self._works_offline = graph.replay.rewind is None and bool(reads_outboxes or graph.spec.live_inputs)
         self._routes = RouteFinder(tables)
         self._decoder = BatchDecoder(
             log, tables, context.diagnostics.refusals, cache_values=False, needs_order=False

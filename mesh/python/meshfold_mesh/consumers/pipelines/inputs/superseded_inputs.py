@@ -50,7 +50,7 @@ class SupersededInputs:
             if events is not None and record is None and route not in self._graph.spec.table_inputs:
                 events = [event for event in item.events if Taint.STATE_RECOMPUTED not in event.taints]
                 self.on_skipped(state_of(batch))
-                saved = self._graph.kept.saved
+                saved = self._graph.results.kept.saved
                 times_ns = (event.time for event in item.events if Taint.STATE_RECOMPUTED in event.taints)
                 saved.skipped_ns = min([saved.skipped_ns, *times_ns])
             if item.events if events is None else events:
@@ -80,7 +80,7 @@ class SupersededInputs:
     def outdated_ns(self) -> int:
         """The event time from which on it has read superseded results, or `NEVER`."""
         since_ns = min(self._applied.unapplied(self._inputs, self._known), default=(NEVER,))[0]
-        return NEVER if since_ns == NEVER else min(since_ns, self._graph.kept.saved.skipped_ns)
+        return NEVER if since_ns == NEVER else min(since_ns, self._graph.results.kept.saved.skipped_ns)
 
     def check(self, node: str, *, will_rewind: bool) -> None:
         """Report a problem if it has read superseded results, and no command is going to correct it.

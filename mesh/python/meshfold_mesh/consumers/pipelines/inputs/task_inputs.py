@@ -251,7 +251,7 @@ class TaskInputs(ABC):
         """Queue a fetched batch, after the progress reports that precede it."""
         current = CurrentBatch(batch, stream_offset)
         if batch.findings.has_reports and batch.count and self._graph.spec.reads_progress:
-            rewind = self._graph.rewind
+            rewind = self._graph.replay.rewind
             if rewind is None or covered(rewind.passed, batch):
                 item = WorkItem([], action=partial(self._push_report, batch, b""))
                 self._batches.append(
@@ -275,12 +275,13 @@ class TaskInputs(ABC):
             )
         if batch.findings.has_reports:
             self._graph.rebuild.check_batch(batch)
-            rewind = self._graph.rewind
+            rewind = self._graph.replay.rewind
             if rewind is not None:
                 # The next run continues from another offset, whose reader would never end the wait.
                 batch = batch.with_findings(is_missing=None)
             if rewind is not None and batch.findings.gaps:
-                batch = batch.with_findings(gaps=tuple(self._graph.without_kept_results(batch.findings.gaps)))
+                gaps = self._graph.replay.without_kept_results(batch.findings.gaps, self._graph.graph)
+                batch = batch.with_findings(gaps=tuple(gaps))
             self._push_all(RouteReport(batch.route, *report) for report in batch.reader_reports())
         try:
             if content:
@@ -321,7 +322,7 @@ class TaskInputs(ABC):
 
     def _is_replayed_report(self, batch: Batch) -> bool:
         """Return whether a progress report applies: in a rewind, only those do that the task had passed."""
-        rewind = self._graph.rewind
+        rewind = self._graph.replay.rewind
         return rewind is None or rewind.passed.has_passed(batch)
 
     def found_offset(self) -> ReaderOffset | None:
@@ -337,7 +338,7 @@ class TaskInputs(ABC):
         graph = self._graph
         rebuild = graph.rebuild
         self._is_gap_item = False
-        is_replay = bool(graph.rewind or graph.backfill)
+        is_replay = graph.replay.is_active
         if is_replay or not rebuild.missing.pending:
             item = await self._next_input()
             upcoming = self._upcoming
@@ -415,7 +416,7 @@ class TaskInputs(ABC):
             return self._joined_item() or items[0]
         if (
             self._graph.commands.skip_rules
-            and self._graph.rewind is None
+            and self._graph.replay.rewind is None
             and self._log.reachable
             and self.caught_up
         ):
@@ -434,7 +435,7 @@ class TaskInputs(ABC):
         last = batches[-1].batch
         span_ns = graph.input_time(last) - graph.input_time(first)
         is_small = last.count * len(batches) < EVENTS_MAX and span_ns < SPAN_NS
-        return is_small and graph.spec.is_replayable and not (graph.rewind or graph.backfill)
+        return is_small and graph.spec.is_replayable and not graph.replay.is_active
 
     async def _read_ahead(self) -> None:
         """A batch that has to wait or fails must not delay those before it, so it is tried again later."""
@@ -495,8 +496,8 @@ class TaskInputs(ABC):
         """Return a batch without the events that a rewind or a seek leaves out, and queue a seek's gap."""
         batch = current.batch
         graph = self._graph
-        rewind = graph.rewind
-        if not (rewind or graph.backfill or graph.commands.skip_rules or graph.head.marks.recomputed):
+        rewind = graph.replay.rewind
+        if not (rewind or graph.replay.backfill or graph.commands.skip_rules or graph.head.marks.recomputed):
             return decoded
         events = [event for item in decoded.items for event in item.events]
         if rewind is None:
@@ -607,7 +608,7 @@ class TaskInputs(ABC):
         elif self._is_live:
             self.live.done(count)
         elif self._batches:
-            if (backlog := self._graph.backlog) is not None and self._graph.rewind is None:
+            if (backlog := self._graph.replay.backlog) is not None and self._graph.replay.rewind is None:
                 backlog.record(self._graph.task, self._batches[0].batch.stored_ns)
             self._advance(count)
         else:

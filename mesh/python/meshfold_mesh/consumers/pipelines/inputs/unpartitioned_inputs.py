@@ -118,7 +118,7 @@ class UnpartitionedInputs(TaskInputs):
     @property
     def _may_join(self) -> bool:
         """Whether frames may be joined. They then lose their own times of storage."""
-        rewind = self._graph.rewind or self._graph.backfill
+        rewind = self._graph.replay.rewind or self._graph.replay.backfill
         needs_times = rewind is not None and (
             self._graph.rebuild.missing.estimated != [] or rewind.passed.since_ns
         )

@@ -56,7 +56,7 @@ class UnreadInputs:
         self._graph = graph
         self._reader = reader
         self._offset = offset
-        self._is_due = graph.head.is_replaying or graph.rewind is not None
+        self._is_due = graph.head.is_replaying or graph.replay.rewind is not None
         self._reading: asyncio.Task[StoredTimes] | None = None
         self._events: UnreadEvents | None = None
         #: when the batch was stored at which the times were last read
@@ -82,7 +82,7 @@ class UnreadInputs:
         A rewind would otherwise replace right results with tainted ones.
         """
         graph = self._graph
-        if (rewind := graph.rewind) is None or rewind.is_silent:
+        if (rewind := graph.replay.rewind) is None or rewind.is_silent:
             return False
         if self._events is None:
             # The times are yet to be read, or the windows are about to be released.
@@ -111,10 +111,10 @@ class UnreadInputs:
     def _since_ns(self) -> int:
         """The time of the earliest event on which a result that is published can depend."""
         graph = self._graph
-        replay = graph.rewind or graph.backfill
+        replay = graph.replay.rewind or graph.replay.backfill
         if replay is None or assigns_times(graph.graph) or not self._lookback_ns or replay.is_silent:
             return 0
-        backfills_ns = (graph.kept.since_ns(route.address) for route in graph.spec.outputs)
+        backfills_ns = (graph.results.kept.since_ns(route.address) for route in graph.spec.outputs)
         return max(0, min([replay.since_ns or 0, *backfills_ns]) - self._lookback_ns)
 
     async def read_times(self, batch: Batch) -> bool:
@@ -129,7 +129,7 @@ class UnreadInputs:
             is_in_order = has_one_writer(inputs, reader.route_states) and not (
                 batch.findings.is_missing or graph.head.held or graph.task.has_windows
             )
-            if is_in_order and graph.rewind is None:
+            if is_in_order and graph.replay.rewind is None:
                 self._is_due = graph.head.is_replaying = False
                 return True
             offset = self._offset().copy()
@@ -144,7 +144,7 @@ class UnreadInputs:
         if not self._reading.done():
             return False
         times = self._reading.result()
-        holds_all = graph.rewind is not None and graph.counters["late"] > 0
+        holds_all = graph.replay.rewind is not None and graph.counters["late"] > 0
         holds_all |= times.events <= UNTIMED_EVENTS_MAX and assigns_times(graph.graph)
         merged = Dependencies(graph.graph).merged_routes()
         self._events = UnreadEvents(inputs, times, merged, holds_all=holds_all)
@@ -158,7 +158,7 @@ class UnreadInputs:
 
     def _awaited(self, stored: Mapping[Route[Any], Container[bytes]]) -> list[RouteReport]:
         """Return the reports that let a rewind wait for the offline producers without stored events."""
-        rewind = self._graph.rewind
+        rewind = self._graph.replay.rewind
         finder = RouteFinder(self._graph.spec.inputs)
         return [
             RouteReport(route, producer, Report().backlog(0).encode())
@@ -198,8 +198,8 @@ class UnreadInputs:
         """Record that the graph has got `reports`."""
         head = self._graph.head
         self.reports = []
-        if self._graph.rewind is not None:
-            self._graph.rewind.awaited = []
+        if self._graph.replay.rewind is not None:
+            self._graph.replay.rewind.awaited = []
         head.is_replaying = self._events is not None
         head.held = [] if self._events is None else [route.address for route in self._events.routes]
 

@@ -110,7 +110,7 @@ class GraphRunner(TaskRunner):
             graph.spec.inputs if graph.spec.kind == "pipeline" and context.partitions is None else ()
         )
         self._pace = CheckpointPace(
-            context.log, acknowledged, inputs.offset, self._commit_now, graph.shortest_linger_s
+            context.log, acknowledged, inputs.offset, self._commit_now, graph.outputs.shortest_linger_s
         )
 
     @property
@@ -374,7 +374,7 @@ class GraphRunner(TaskRunner):
         # A worker may have finished a tick that it has not announced yet.
         may_have_changed = self._commit_at is not None or self.task.has_workers
         reports_stop = plan_stop_report(self._context, self.state, self.checkpoints, self.inputs)
-        if may_have_changed or reports_stop or self.state.has_outputs or self.inputs.has_moved:
+        if may_have_changed or reports_stop or self.state.outputs.are_pending or self.inputs.has_moved:
             await self.commit()
         if not self.checkpoints.is_local:
             # No outbox has the outputs yet, so only the next run would send them.
@@ -420,7 +420,7 @@ class GraphRunner(TaskRunner):
         self._commit_in(0.0)
 
     def _actors_changed(self) -> None:
-        if self.state.is_full:
+        if self.state.outputs.is_full:
             self._commit_now()
         else:
             self._commit_in(self._pace.postpone())
@@ -436,7 +436,7 @@ class GraphRunner(TaskRunner):
         """Return whether the next checkpoint has reached its size limits."""
         read_bytes = self.inputs.done_bytes - self._committed_bytes
         has_read_enough = read_bytes >= self.checkpoints.input_bytes_max(self._committed_bytes)
-        return has_read_enough or self._room_events() <= 0 or self.state.is_full
+        return has_read_enough or self._room_events() <= 0 or self.state.outputs.is_full
 
     def _room_events(self) -> int:
         """How many more events the next checkpoint may have."""
@@ -451,7 +451,7 @@ class GraphRunner(TaskRunner):
             raise
 
     async def _read_all(self) -> None:
-        await self.state.kept.load(self._context, self.state.graph, self.checkpoints)
+        await self.state.results.kept.load(self._context, self.state.graph, self.checkpoints)
         steps = self._steps
         is_full = self._is_full()
         while True:
@@ -472,7 +472,7 @@ class GraphRunner(TaskRunner):
             elif self.inputs.caught_up:
                 # No event is left that could have caused a crash, so probing can end.
                 steps.caught_up()
-            if self.state.rewind or self.state.backfill:
+            if self.state.replay.is_active:
                 # Check without an item, too: the last events to replay may have expired.
                 async with steps.between_steps:
                     self._rewinder.end_if_replayed()
@@ -500,11 +500,11 @@ class GraphRunner(TaskRunner):
                 timer_s = self.state.advance()
             if timer_s is not None and self.task.uses_clock:
                 self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
-            if self.task.is_paused() and self.state.has_outputs:
+            if self.task.is_paused() and self.state.outputs.are_pending:
                 self._commit_now()
             if self._has_new_dead_letters:
                 self._commit_in(QUIET_S_MIN)
-            if (linger_s := self.state.output_linger_s) is not None:
+            if (linger_s := self.state.outputs.linger_s) is not None:
                 self._commit_in(linger_s)
             if (report_s := self.state.report_s) < math.inf:
                 self._commit_in(report_s)
@@ -591,7 +591,7 @@ class GraphRunner(TaskRunner):
         parts, outputs = self.state.capture(own, offset, whole=rewrite.begins)
         size_bytes = saved.size_with(parts)
         self._size_limit.record_capture(own, size_bytes)
-        self.state.leave_room(size_bytes)
+        self.state.outputs.leave_room(size_bytes)
         return {**parts, **self.inputs.parts(saved.parts)}, outputs
 
     async def _send(self, outputs: list[OutputBatch], producer_id: ProducerId) -> None:

@@ -15,10 +15,8 @@ from meshfold_mesh.consumers.commands import input_counts, moved, skipped_events
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns, window_ns
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
-from meshfold_mesh.consumers.pipelines.rebuild.missing_input import ALL_INPUTS, InputGap, MissingInput
-from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.rebuild.missing_input import ALL_INPUTS, InputGap
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
-from meshfold_mesh.consumers.pipelines.rebuild.rewind_backlog import RewindBacklog
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.steps.step_attempts import RESULT_PREFIX
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
@@ -67,7 +65,7 @@ class Rewinder:
 
     @property
     def _passed(self) -> ReaderOffset:
-        rewind = self._state.rewind
+        rewind = self._state.replay.rewind
         return self._inputs.offset().copy() if rewind is None else rewind.passed
 
     def offset_to_save(self) -> ReaderOffset | None:
@@ -83,15 +81,15 @@ class Rewinder:
     def rebuild_lost_state(self) -> None:
         """Rebuild the state that is missing or does not fit. Call it before the first step."""
         state = self._state
-        current = state.rewind
+        current = state.replay.rewind
         if (lost := state.task.lost_state()) is not None and state.head.has_offset:
             rewind = Rewind(self._passed, self._now_ns, kept=lost.kept if current is None else current.kept)
             if current is not None or self._can_rebuild(rewind):
                 rewind.continued = self._continued([*lost.retimed, *(current.continued if current else ())])
-                if state.extended_offset is not None:
-                    rewind.passed = state.extended_offset
+                if state.replay.extended_offset is not None:
+                    rewind.passed = state.replay.extended_offset
                     # No version has published the results of these inputs.
-                    for address in state.rebuild.outputs_only_of(state.unread_inputs):
+                    for address in state.rebuild.outputs_only_of(state.replay.unread_inputs):
                         rewind.continued.setdefault(address, ALL_TIMES)
                 state.clear("changed")
                 self._begin(rewind)
@@ -114,7 +112,7 @@ class Rewinder:
         """Return the time after the last result of each of these outputs, unless the output is new."""
         head = self._state.head
         known = (address for address in addresses if address in head.numbers)
-        newest = head.marks.newest | self._state.closed.final_ns
+        newest = head.marks.newest | self._state.results.closed.final_ns
         return {address: newest.get(address, 0) + 1 for address in known}
 
     def _can_rebuild(self, rewind: Rewind, *, origins: bool = False) -> bool:
@@ -130,20 +128,20 @@ class Rewinder:
 
     def _begin(self, rewind: Rewind) -> None:
         state = self._state
-        rewind.include(state.rewind)
+        rewind.include(state.replay.rewind)
         if not rewind.is_silent:
             state.head.recompute(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
-            has_predecessors = state.repeats is not None and self._context.me.predecessors is not None
+            has_predecessors = state.results.repeats is not None and self._context.me.predecessors is not None
             state.commands.gaps.recompute(rewind.since_ns or 0, has_predecessors=has_predecessors)
         if any(port.is_output for port in state.spec.remote_ports):
             # Their backpressure compares the numbers in the graph with those that were published.
             rewind.since_ns = None
-        affected = state.head.missing.affected_until_ns if rewind.kept else {}
-        state.head.missing = MissingInput(affected_until_ns=affected)
-        if state.extended_offset is None:
+        state.head.begin_rewind(rewind)
+        if state.replay.extended_offset is None:
             # A new input is read after the rewind, which is too late for a state that also has another one.
-            self._add_unreplayable(rewind, lambda _, own: len(own) > 1 and bool(own & state.new_inputs))
-        state.head.rewind = rewind
+            self._add_unreplayable(
+                rewind, lambda _, own: len(own) > 1 and bool(own & state.replay.new_inputs)
+            )
         self._restart(state.head.first_offset)
 
     def _expired_ns(self, command: ConsumerCommand) -> int:
@@ -154,7 +152,9 @@ class Rewinder:
         state = self._state
         if not command.is_forward:
             expired_ns = self._expired_ns(command)
-            self._last_kept_ns = await state.kept.last_window_ns(self._context, state.graph, expired_ns)
+            self._last_kept_ns = await state.results.kept.last_window_ns(
+                self._context, state.graph, expired_ns
+            )
 
     def seek(self, command: ConsumerCommand) -> None:
         """Apply a command. It raises the errors of `Task.clear`."""
@@ -168,9 +168,10 @@ class Rewinder:
             self._seek_backward(command)
         if not command.is_downstream:
             state.commands.update_skip_rules(command)
-            state.backlog = (
-                RewindBacklog.before(command, state.backlog) if self._may_repeat(command) else None
-            )
+            if self._may_repeat(command):
+                state.replay.watch_backlog(command)
+            else:
+                state.replay.forget_backlog()
         state.commands.seek = CommandResult(command.id, skipped)
 
     def _may_repeat(self, command: ConsumerCommand) -> bool:
@@ -187,7 +188,7 @@ class Rewinder:
     def check_backlog(self) -> None:
         """Let `repetition` continue if the task has read the input that was stored before its rewind."""
         inputs = self._inputs
-        if (backlog := self._state.backlog) is not None and (
+        if (backlog := self._state.replay.backlog) is not None and (
             inputs.caught_up or inputs.offset().stream_offset.time_ns > backlog.end_ns
         ):
             self._has_read_backlog.set()
@@ -198,11 +199,12 @@ class Rewinder:
         It raises the errors of `DurableLog.state`.
         """
         state = self._state
-        if (backlog := state.backlog) is None:
+        if (backlog := state.replay.backlog) is None:
             return None
         await self._has_read_backlog.wait()
         if not backlog.has_late_events:
-            state.backlog = None if state.backlog is backlog else state.backlog
+            if state.replay.backlog is backlog:
+                state.replay.forget_backlog()
             return None
         stored = [await self._context.log.state(route) for route in state.spec.inputs if not route.local]
         expired_ns = max([backlog.expired_ns, *(route.expired_ns for route in stored if route)])
@@ -211,7 +213,7 @@ class Rewinder:
 
     def _seek_forward(self, command: ConsumerCommand) -> None:
         target = moved(self._passed, command)
-        if (rewind := self._state.rewind) is None:
+        if (rewind := self._state.replay.rewind) is None:
             self._restart(target)
         elif command.time_ns is None:
             self._state.rebuild.add_unreplayed(rewind)
@@ -219,7 +221,7 @@ class Rewinder:
         else:
             if not self._state.spec.remote_ports:
                 rewind.since_ns = max(rewind.since_ns or 0, command.time_ns)
-                kept = self._state.kept.saved
+                kept = self._state.results.kept.saved
                 kept.since_ns = max(kept.since_ns, command.time_ns)
             self._restart(self._inputs.found_offset())
 
@@ -257,19 +259,9 @@ class Rewinder:
         state = self._state
         awaited = self._awaited(command.expired_ns)
         state.clear("state")
-        since_ns = NEVER if command.is_downstream else command.time_ns or 0
-        if (backfill := state.head.backfill) is not None:
-            backfill.since_ns = min(backfill.since_ns or 0, since_ns)
-            state.head.backfill = backfill if since_ns else None
-        if state.head.start:
-            start = ReaderOffset.decode(state.head.start)
-            if since_ns < max(start.since_ns or 0, start.stream_offset.time_ns):
-                state.head.start = b""
-        # Its new state lacks the superseded inputs, so the results that depend on them have to change, too.
-        if (outdated_ns := self._inputs.superseded.apply()) < NEVER:
-            since_ns = min(since_ns, outdated_ns - lookahead_ns(state.graph))
-        if command.is_downstream:
-            since_ns = max(since_ns, self._start_ns)
+        asked_ns = NEVER if command.is_downstream else command.time_ns or 0
+        state.head.extend_back_to(asked_ns)
+        since_ns = self._apply_supersessions(command, asked_ns)
         time_ns = self._recomputable(command, since_ns)
         # Skipped results are recomputed. The dead letter of an event is removed when the event is replayed.
         state.dead.cancel_redrives()
@@ -277,7 +269,14 @@ class Rewinder:
         state.dead.remove(letter for letter in results if letter.at_ms >= (time_ns or 0) // 10**6)
         rewind = Rewind(self._passed, self._now_ns, time_ns, awaited=awaited)
         self._begin(rewind)
-        state.kept.begin(state.graph, max(0, since_ns), rewind, command.expired_ns)
+        state.results.kept.begin(state.graph, max(0, since_ns), rewind, command.expired_ns)
+
+    def _apply_supersessions(self, command: ConsumerCommand, asked_ns: int) -> int:
+        """Return the time from which results change, because the new state lacks the superseded inputs."""
+        outdated_ns = self._inputs.superseded.apply()
+        changed_ns = outdated_ns - lookahead_ns(self._state.graph) if outdated_ns < NEVER else asked_ns
+        since_ns = min(asked_ns, changed_ns)
+        return max(since_ns, self._start_ns) if command.is_downstream else since_ns
 
     @property
     def _start_ns(self) -> int:
@@ -291,10 +290,10 @@ class Rewinder:
         """End the rewind or the backfill of this run if nothing is left to replay."""
         if self._steps.has_stopped or self._state.task.is_paused():
             return
-        if self._state.rewind is not None:
-            self._check_rewind(self._state.rewind)
-        elif self._state.backfill is not None:
-            self._check_backfill(self._state.backfill)
+        if self._state.replay.rewind is not None:
+            self._check_rewind(self._state.replay.rewind)
+        elif self._state.replay.backfill is not None:
+            self._check_backfill(self._state.replay.backfill)
 
     def _check_backfill(self, backfill: Rewind) -> None:
         """Catching up does not end it, because windows from before its time can still be open."""
@@ -302,7 +301,7 @@ class Rewinder:
         since_ns = backfill.since_ns or 0
         has_caught_up = self._inputs.caught_up and self._context.log.reachable
         if has_caught_up and since_ns <= self._now_ns and state.has_results_since(since_ns):
-            state.head.backfill = None
+            state.head.end_backfill()
             self._restart(self._inputs.found_offset())
 
     def _check_rewind(self, rewind: Rewind) -> None:
@@ -327,7 +326,7 @@ class Rewinder:
         if not (self._inputs.push_gaps() and self._inputs.release_results()) or self._state.task.is_paused():
             return
         if self._state.task.is_idle() or now >= self._drained_at + ACTORS_S:
-            self._state.kept.end_replay(self._now_ns)
+            self._state.results.kept.end_replay(self._now_ns)
             self._end(rewind, rewind.passed)
 
     def _report_if_slow(self, rewind: Rewind) -> None:
@@ -347,21 +346,17 @@ class Rewinder:
 
     def _end(self, rewind: Rewind, offset: ReaderOffset) -> None:
         state = self._state
-        marks = state.head.marks
         # Otherwise the replay has repeated all results, and older ones that follow are of a late origin.
         is_inexact = state.task.uses_clock or state.spec.live_inputs or state.rebuild.missing.gaps
         recomputed = {
             address: min(ns, rewind.began_ns)
-            for address, ns in marks.newest.items()
-            if is_inexact or (address in rewind.continued and not state.closed.knows_all(address))
+            for address, ns in state.head.marks.newest.items()
+            if is_inexact or (address in rewind.continued and not state.results.closed.knows_all(address))
         }
-        state.head.marks = ResultMarks(marks.newest, recomputed, marks.repeated_ns if rewind.is_silent else 0)
         state.rebuild.end_replay(rewind)
         state.task.restore_unchanged()
         state.recorder.repeat_acceptance()
-        state.head.rewind = None
-        # A rebuild restores the announcers, which then do not know the origins that the replay has reported.
-        state.head.epoch_seed = state.head.state_id + rewind.began_ns.to_bytes(8)
+        state.head.end_rewind(rewind, recomputed)
         if not rewind.is_silent:
             state.commands.gaps.remove_late(rewind.since_ns or 0, NEVER)
         self._restart(offset)

@@ -104,8 +104,8 @@ class StepRunner:
 
         Return whether the step was announced in a commit. It raises the errors of `commit`.
         """
-        if self._graph.repeats is not None:
-            await self._graph.repeats.prepare(item.events)
+        if self._graph.results.repeats is not None:
+            await self._graph.results.repeats.prepare(item.events)
         if self.has_stopped:
             return False
         if paused_s := self._graph.paused_s:
@@ -137,7 +137,7 @@ class StepRunner:
         while True:
             await self.has_news.wait()
             self.has_news.clear()
-            if not self.has_stopped and task.has_work() and not self._graph.is_full:
+            if not self.has_stopped and task.has_work() and not self._graph.outputs.is_full:
                 begun_s = loop.time()
                 await (self._work_in_thread() if is_slow else self._in_loop(self._work))
                 is_slow = loop.time() - begun_s > SLOW_S
@@ -239,7 +239,7 @@ class StepRunner:
         """Process events, and return the number of events, the seconds and the output bytes."""
         graph = self._graph
         begun_s = self._scope.loop.time()
-        output_bytes = graph.output_bytes
+        output_bytes = graph.outputs.size_bytes
         self._is_in_step = True
         graph.set_input_time(self._inputs.stored_ns)
         stored_ns = self._inputs.stored_times()
@@ -249,7 +249,7 @@ class StepRunner:
             self._record_waits(events[: max(1, count)], begun_ns)
         if stored_ns:
             graph.set_input_time(stored_ns[max(0, count - 1)])
-        return count, self._scope.loop.time() - begun_s, graph.output_bytes - output_bytes
+        return count, self._scope.loop.time() - begun_s, graph.outputs.size_bytes - output_bytes
 
     def _record_waits(self, events: list[Event[Any]], until_ns: int) -> None:
         for event, batch in zip(events, self._inputs.stored_batches(), strict=False):
@@ -265,4 +265,4 @@ class StepRunner:
         self._is_in_step = False
         if count:
             self._inputs.done(count)
-        self._planner.done(count, seconds, output_bytes, self._graph.room_bytes)
+        self._planner.done(count, seconds, output_bytes, self._graph.outputs.room_bytes)

@@ -27,7 +27,7 @@ def plan_stop_report(
     spec = state.spec
     is_last_run = me.shutdown.has_begun and checkpoints.is_local
     has_other_input = not spec.inputs or spec.live_inputs or spec.remote_ports
-    is_busy = task.has_workers or task.has_work() or task.is_paused() or state.rewind or state.backfill
+    is_busy = task.has_workers or task.has_work() or task.is_paused() or state.replay.is_active
     if task.progress is None or not is_last_run or has_other_input or is_busy or not inputs.has_read_own_rows:
         return False
     offset = inputs.offset()

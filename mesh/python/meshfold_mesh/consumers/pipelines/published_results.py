@@ -1,0 +1,111 @@
+"""`PublishedResults`: omits the results of earlier runs, or taints them if this run repeats them."""
+
+import os
+from collections.abc import Mapping
+from typing import Final
+
+from meshfold_core.graph import Graph
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.pipelines.rebuild.closed_windows import ClosedWindows
+from meshfold_mesh.consumers.pipelines.rebuild.kept_results import KeptResults
+from meshfold_mesh.consumers.pipelines.rebuild.result_filter import ResultFilter
+from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
+from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepeats
+from meshfold_mesh.consumers.pipelines.replay import Replay
+from meshfold_mesh.consumers.pipelines.task import TaskSpec
+from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
+from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
+
+__all__ = ("PublishedResults",)
+
+
+class PublishedResults:
+    """What one run knows about the results of earlier ones."""
+
+    def __init__(
+        self,
+        spec: TaskSpec,
+        head: TaskHeader,
+        saved: Mapping[str, bytes],
+        replay: Replay,
+        commands: AppliedCommands,
+        repeats: ResultRepeats | None,
+    ) -> None:
+        self._spec = spec
+        self._head = head
+        self._rewind = rewind = replay.rewind
+        self._backfill = replay.backfill
+        self._commands = commands
+        self.repeats: Final = repeats
+        self.kept: Final = KeptResults(spec.outputs, saved, commands.gaps, rewind)
+        self.closed: Final = ClosedWindows(spec.outputs, saved)
+        if rewind is not None and not rewind.is_silent:
+            self.closed.clear()
+        self._filter = self._result_filter()
+
+    @property
+    def graph_incarnation(self) -> bytes | None:
+        """The incarnation that the graph needs if its results are numbered again."""
+        return None if self._filter is None else self._filter.graph_incarnation
+
+    @property
+    def numbers(self) -> Mapping[str, int]:
+        """The last numbers of the outputs whose results are numbered again."""
+        return {} if self._filter is None else self._filter.numbers
+
+    @property
+    def _continued_by_key(self) -> dict[str, int]:
+        """The part of `Rewind.continued` in which the last result of each key shows how far it has come."""
+        continued = {} if self._rewind is None else self._rewind.continued
+        return {
+            address: since_ns
+            for address, since_ns in continued.items()
+            if self.closed.knows(address) and address not in self._spec.filtered_outputs
+        }
+
+    def _result_filter(self) -> ResultFilter | None:
+        times = [own.since_ns for own in (self._backfill, self._rewind) if own and own.since_ns is not None]
+        if not times:
+            return None
+        continued = self._rewind.continued if self._rewind is not None and self._backfill is None else {}
+        continued = continued | dict.fromkeys(self._continued_by_key, ALL_TIMES)
+        since_ns = {
+            route: min(
+                max(times), continued.get(route.address, END_OF_TIME_NS), self.kept.since_ns(route.address)
+            )
+            for route in self._spec.outputs
+        }
+        return ResultFilter(since_ns, self._head.incarnation, self._head.numbers, os.urandom(8))
+
+    def select(self, outputs: list[OutputBatch], graph: Graph, now_ns: int) -> list[OutputBatch]:
+        """Return the results to publish, with their taints."""
+        continued = self._continued_by_key
+        repeats = [
+            self.closed.repeats_in(output, continued.get(output.address, ALL_TIMES)).union(
+                () if self.repeats is None else self.repeats.repeats_in(output, self._commands.gaps)
+            )
+            for output in outputs
+        ]
+        for output, omitted in zip(outputs, repeats, strict=True):
+            omitted.update(self.kept.omitted_in(output, now_ns))
+        if self._filter is None and any(repeats):
+            since_ns = dict.fromkeys(self._spec.outputs, ALL_TIMES)
+            self._filter = ResultFilter(
+                since_ns, self._head.incarnation, self._head.numbers, graph.incarnation
+            )
+        if self._filter is not None:
+            outputs = self._filter.apply(outputs, repeats)
+        if not outputs:
+            return outputs
+        marks = self._head.marks
+        if self._rewind is not None:
+            repeated = {output.address for output in outputs}
+            if self._rewind.is_silent:
+                # The earlier version may have closed these windows, and filtered out their results.
+                repeated &= self._spec.filtered_outputs
+            marks = ResultMarks(recomputed=dict.fromkeys(repeated, END_OF_TIME_NS))
+        if self.repeats is not None:
+            outputs = [self.repeats.tainted(output) for output in outputs]
+        return [marks.tainted(output) for output in outputs]
