@@ -2,10 +2,12 @@
 
 # ruff: noqa: E501 - a table with one case on each line
 
+import msgspec
 import pytest
 
 from meshfold.actors import Network, template
 from meshfold.core import Graph
+from meshfold.core.errors import WiringError
 from meshfold_core.operators.operator import installed_actors
 
 #: Parameters, and the definition that 0.5 stores for them.
@@ -35,3 +37,17 @@ def test_a_template_has_the_definition_that_an_earlier_release_has_stored(parame
 
 def test_a_new_option_changes_a_definition_if_it_is_set():
     assert definition("distinct", keys_max=5) != definition("distinct")
+
+
+def test_a_state_from_before_an_option_fits_only_while_that_is_unset():
+    with Graph() as graph, Network(graph, "line") as net:
+        net.add("days", template("window", every="1d", aggregate="sum"))
+        net.add("shifted", template("window", every="1d", origin="06:00", aggregate="sum"))
+        net.start()
+        days, shifted = installed_actors(graph)
+        shape = days.state_shape(is_final=False)
+        settings = {name: text for name, text in shape.settings.items() if name != "origin"}
+        saved = msgspec.structs.replace(shape, settings=settings)
+        days.check_state("days", saved)
+        with pytest.raises(WiringError, match="origin"):
+            shifted.check_state("shifted", saved)

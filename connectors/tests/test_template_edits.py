@@ -100,6 +100,7 @@ class Catalog:
             "convert.do": {"do": "upper"},
             "convert.path": {"do": "field", "path": "a"},
             "convert.value": {"do": "set", "path": "a", "value": 1},
+            "window.origin": {"every": "1d", "aggregate": "mean"},
             "window.zone": {"every": "1d", "aggregate": "mean"},
             "window.expire": {"size": 3, "aggregate": "mean"},
             "window.full_only": {"size": 3, "aggregate": "mean"},
@@ -109,6 +110,7 @@ class Catalog:
         self._values: dict[str, list[Any]] = {
             "path": [f"{folder}/data/b"],
             "url": ["http://127.0.0.1:1/b"],
+            "origin": ["06:00"],
             "listen": ["localhost:0"],
             "fields": [{"value": "value"}],
             "time": ["event_time", "event_time + 1"],

@@ -96,6 +96,6 @@ def test_a_wrong_keyword_names_the_right_one(
         method(None, argument, **{guess: 1})
 
 
-def test_a_calendar_window_of_hours_names_the_tumbling_one() -> None:
-    with mf.Graph() as graph, pytest.raises(WiringError, match=r'tumbling_window\("1h"\)'):
-        graph.pipe(LOAD).calendar_window("1h")
+def test_a_calendar_window_of_minutes_names_the_tumbling_one() -> None:
+    with mf.Graph() as graph, pytest.raises(WiringError, match=r'tumbling_window\("15m"\)'):
+        graph.pipe(LOAD).calendar_window("15m")

@@ -1,6 +1,7 @@
 """Windows, one test for each rule. `test_references.py` compares them with plain Python in random cases."""
 
 from datetime import datetime, timedelta
+from itertools import accumulate, pairwise
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -289,6 +290,44 @@ def test_weeks_months_quarters_and_years_end_where_the_calendar_says(every: str,
     assert found[: len(ends)] == ends
 
 
+@pytest.mark.parametrize(
+    ("every", "origin"), [(8, "06:00"), (24, "05:45"), (1, "02:30"), (12, "2:00"), (1, "00:00")]
+)
+@pytest.mark.parametrize(
+    ("day", "zone"),
+    [
+        ("2024-03-30", "Europe/Berlin"),
+        ("2024-10-26", "Europe/Berlin"),
+        ("2024-04-06", "Australia/Lord_Howe"),
+        ("2024-10-26", "Antarctica/Troll"),  # by two hours
+        ("2011-12-28", "Pacific/Apia"),  # a whole day is skipped
+        ("1969-12-30", "Asia/Kathmandu"),
+    ],
+)
+def test_a_shift_starts_when_the_clocks_first_reach_its_time(
+    day: str, zone: str, every: int, origin: str
+) -> None:
+    first = datetime.strptime(f"1960-01-01 {origin}", "%Y-%m-%d %H:%M")
+    times = [hours(day, zone, 1)[0] + 300 * 10**9 * place for place in range(1000)]
+    clocks = (datetime.fromtimestamp(time // 10**9, ZoneInfo(zone)).replace(tzinfo=None) for time in times)
+    shifts = [(clock - first) // timedelta(hours=every) for clock in accumulate(clocks, max)]
+    starts = [place for place in range(1, len(times)) if shifts[place] != shifts[place - 1]]
+    graph = Graph()
+    results: list[tuple[int, int]] = []
+    graph.pipe(IN).calendar_window(f"{every}h", zone=zone, origin=origin, aggregate=count()).into(OUT)
+    graph.observe(OUT, lambda event: results.append((event.time + 1, event.value)))
+    graph.publish_many(IN, [1] * len(times), times=times)
+    assert results == [(times[end], end - start) for start, end in pairwise([0, *starts])]
+
+
+def test_a_month_can_start_in_the_morning() -> None:
+    graph = Graph()
+    graph.pipe(IN).calendar_window("1mo", zone="Europe/Berlin", origin="06:00", aggregate=count()).into(OUT)
+    times = hours("2024-04-01", "Europe/Berlin", 37)
+    graph.publish_many(IN, [1] * 37, times=times)
+    assert (event := graph.latest(OUT)) and (event.time + 1, event.value) == (times[36], 36)
+
+
 def test_one_time_from_the_future_is_late_and_the_others_go_on() -> None:
     graph = Graph()
     seen: list[int] = []
@@ -463,7 +502,9 @@ def test_taints_stay_while_the_state_holds_what_was_tainted() -> None:
         {"width": "10ns", "slide": "-1ns"},
         {"gap": "0ns"},
         {"width": "5ns", "grace": "-1ns"},
-        {"every": "1h"},
+        {"every": "7h"},
+        {"every": "8h", "origin": "06:10"},
+        {"every": "8h", "origin": "six"},
         {"every": "0d"},
         {"every": "d"},
         {"every": "99999999999d"},
@@ -530,8 +571,8 @@ def test_windows_go_on_when_a_producer_without_a_name_starts_again(at_once: int)
     assert restarted(["left", "right"], 0, at_once) == [10] * 9
 
 
-@pytest.mark.parametrize("every", ["6h", "15m", "30s", "500ms"])
-def test_a_calendar_window_of_less_than_a_day_is_rejected_in_favour_of_a_tumbling_one(every: str) -> None:
+@pytest.mark.parametrize("every", ["15m", "30s", "500ms"])
+def test_a_calendar_window_of_less_than_an_hour_is_rejected_in_favour_of_a_tumbling_one(every: str) -> None:
     with Graph() as graph:
         with pytest.raises(WiringError, match=rf'tumbling_window\("{every}"'):
             graph.pipe(IN).calendar_window(every, aggregate=count()).into(OUT)

@@ -53,6 +53,12 @@ class StateShape:
         """Return what to save with the state."""
         return msgspec.structs.replace(self._shape, is_empty=is_empty)
 
+    def _defaults(self) -> dict[str, str]:
+        """Return the settings of a template that are null by default. An earlier release may lack them."""
+        config = self._actor.config
+        fields = msgspec.structs.fields(config) if self._shape.template and config is not None else ()
+        return {own.encode_name: "null" for own in fields if own.default is None}
+
     def check(self, name: str, saved: ActorShape) -> None:
         """Raise `WiringError` unless the actor can continue with a state of this shape."""
         present = self._shape
@@ -62,6 +68,7 @@ class StateShape:
             raise WiringError(
                 f"the saved state of {name} belongs to {before}, not to {now}", fix=fix, item=name
             )
+        saved = msgspec.structs.replace(saved, settings=self._defaults() | saved.settings)
         changed = [own for own, text in present.settings.items() if saved.settings.get(own, text) != text]
         unfit = [
             own

@@ -194,7 +194,7 @@ def _same_aggregates(saved: str | dict[str, str], present: str | dict[str, str])
 _WINDOW_STATE: Final[State] = {
     "aggregate": _same_aggregates,
     **dict.fromkeys(("width", "slide", "gap", "grace", "expire"), _same_duration),
-    **dict.fromkeys(("every", "zone", "size", "results", "empty", "event_time")),
+    **dict.fromkeys(("every", "zone", "origin", "size", "results", "empty", "event_time")),
 }
 _WINDOWS: Final = (
     "sliding_count_window",
@@ -224,7 +224,8 @@ def window(
     `max`, `std`, `first`, `last`, `increase`, `time_weighted_mean`, `quantile(0.95)`, `top(3)`,
     `max_by(EXPRESSION)` or `min_by(EXPRESSION)`. An expression selects what it aggregates, as in
     `sum(value.cents)` or `quantile(0.95, celsius)`. A table of aggregates produces a record. For the other
-    parameters, see `Pipeline.tumbling_window`.
+    parameters, see `Pipeline.tumbling_window`. For shifts, give `every = "8h"` a `zone` and an `origin`, such
+    as `"06:00"`.
 
     An aggregate leaves out null and absent values, so `count(humidity)` counts the others. Without values,
     `count` and `sum` are 0, and the others null, or NaN on a route of `float`. `first` and `last` take any

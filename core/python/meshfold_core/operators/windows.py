@@ -75,6 +75,7 @@ class TumblingOptions[T](SessionOptions[T], total=False):
 
 class CalendarOptions[T](TumblingOptions[T], total=False):
     zone: str
+    origin: str | None
 
 
 class CountOptions(TypedDict, total=False):
@@ -87,11 +88,11 @@ class CountOptions(TypedDict, total=False):
 
 
 def check_calendar(every: str, instead: str) -> None:
-    """Raise `WiringError` if a calendar window is given in hours or less. `instead` says what to write."""
-    if re.fullmatch(r"[\d.]+ ?(h|m|s|ms|us|ns)", str(every)):
+    """Raise `WiringError` if a calendar window is given in minutes or less. `instead` says what to write."""
+    if re.fullmatch(r"[\d.]+ ?(m|s|ms|us|ns)", str(every)):
         raise WiringError(
-            f"`every` takes days, weeks, months, quarters or years, and not {every!r}",
-            fix=f"for hours and less, {instead}",
+            f"`every` takes hours, days, weeks, months, quarters or years, and not {every!r}",
+            fix=f"for minutes and less, {instead}",
             item="every",
         )
 

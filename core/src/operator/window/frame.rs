@@ -8,8 +8,8 @@
 
 use std::cell::Cell;
 
-use jiff::civil::{Date, date};
-use jiff::tz::TimeZone;
+use jiff::civil::{Date, DateTime, Time, date};
+use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::operator::BuildError;
@@ -29,7 +29,7 @@ const EPOCH: Date = date(1970, 1, 1);
 pub(super) enum Frame {
     /// Windows of equal width, ns. They end 1 ns before the multiples of `slide`.
     Even { width: i64, slide: i64 },
-    /// Windows of days, weeks, months or years in a time zone.
+    /// Windows of hours, days, weeks, months or years in a time zone.
     Calendar(Calendar),
 }
 
@@ -172,12 +172,13 @@ impl Frame {
 
 #[derive(Clone, Copy)]
 enum Unit {
-    Day,
+    Hour,
     Week,
     Month,
 }
 
-/// Windows of whole days, weeks or months in a time zone. Their length varies: a day may have 23 or 25 hours.
+/// Windows of whole hours, days, weeks or months on the clocks of a time zone. Their length varies: a day may have 23 or 25
+/// hours.
 #[derive(Clone)]
 pub(super) struct Calendar {
     unit: Unit,
@@ -185,38 +186,46 @@ pub(super) struct Calendar {
     /// An upper bound of their length, ns.
     longest: i64,
     zone: TimeZone,
+    /// The local time at which a day begins.
+    origin: SignedDuration,
     /// The window that was used last.
     last: Cell<(i64, i64)>,
 }
 
 impl Calendar {
-    /// Parse `every`, a number followed by `d`, `w`, `mo`, `q` or `y`. The rules of time zones are built into this
-    /// version.
-    pub(super) fn compile(every: &str, zone: &str) -> Result<Self, BuildError> {
+    /// Parse `every`, a number followed by `h`, `d`, `w`, `mo`, `q` or `y`, and `origin`, a time of day. The rules of time
+    /// zones are built into this version.
+    pub(super) fn compile(
+        every: &str,
+        zone: &str,
+        origin: Option<&str>,
+    ) -> Result<Self, BuildError> {
         let digits = every.len() - every.trim_start_matches(|c: char| c.is_ascii_digit()).len();
         let (number, unit) = every.split_at(digits);
         let number: i32 = number.parse().unwrap_or(0);
-        let (unit, each, days_max) = match unit {
-            "d" => (Unit::Day, 1, 1),
-            "w" => (Unit::Week, 1, 7),
-            "mo" => (Unit::Month, 1, 31),
-            "q" => (Unit::Month, 3, 92),
-            "y" => (Unit::Month, 12, 366),
-            _ => (Unit::Day, 0, 0),
+        let (unit, each, hours_max) = match unit {
+            "h" if number > 0 && 24 % number == 0 => (Unit::Hour, 1, 1),
+            "d" => (Unit::Hour, 24, 24),
+            "w" => (Unit::Week, 1, 7 * 24),
+            "mo" => (Unit::Month, 1, 31 * 24),
+            "q" => (Unit::Month, 3, 92 * 24),
+            "y" => (Unit::Month, 12, 366 * 24),
+            _ => (Unit::Hour, 0, 0),
         };
         if !(1..=COUNT_MAX).contains(&number) || each == 0 {
             return Err(BuildError(format!(
-                "every is a number from 1 to {COUNT_MAX} and d, w, mo, q or y, as in \"1d\", not {every:?}; \
-                 for hours and less give width in ns"
+                "every is a number from 1 to {COUNT_MAX} and d, w, mo, q or y, as in \"1d\", or hours that divide a \
+                 day, as in \"8h\", not {every:?}"
             )));
         }
         // Daylight saving time adds at most two hours.
-        let hours = i64::from(number) * days_max * 24 + 2;
+        let hours = i64::from(number) * hours_max + 2;
         Ok(Self {
             unit,
             longest: hours.saturating_mul(4 * QUARTER_HOUR),
             count: number * each,
             zone: crate::zone::named(zone).map_err(BuildError)?,
+            origin: origin.map_or(Ok(SignedDuration::ZERO), time_of_day)?,
             last: Cell::new((0, 0)),
         })
     }
@@ -228,42 +237,66 @@ impl Calendar {
             return last;
         }
         let instant = Timestamp::from_nanosecond(i128::from(time)).unwrap_or_default();
-        let place = self.place(self.zone.to_datetime(instant).date());
-        // If clocks are set back over midnight, the previous date occurs again. The window that has started then
+        let place = self.place(self.zone.to_datetime(instant).saturating_sub(self.origin));
+        // If clocks are set back over the start of a window, earlier times occur again. The window that has started then
         // continues.
-        let begun = (place..=place + 1).rfind(|place| self.first(*place) <= time);
-        let place = begun.unwrap_or(place);
+        let begun = (place + 1..=place + 24).take_while(|later| self.first(*later) <= time);
+        let place = begun.last().unwrap_or(place);
         let span = (self.first(place) - 1, self.first(place + 1) - 1);
         self.last.set(span);
         span
     }
 
-    /// Return the number of the window that contains a date, counted from 1970.
-    fn place(&self, date: Date) -> i32 {
-        let days = || (date.duration_since(EPOCH).as_hours() / 24) as i32;
+    /// Return the number of the window that contains a local time, counted from 1970 without the origin.
+    fn place(&self, local: DateTime) -> i32 {
+        let hours =
+            || local.date().duration_since(EPOCH).as_hours() as i32 + i32::from(local.hour());
         let units = match self.unit {
-            Unit::Day => days(),
+            Unit::Hour => hours(),
             // Weeks start on Monday, and 1970-01-01 was a Thursday.
-            Unit::Week => (days() + 3).div_euclid(7),
-            Unit::Month => (i32::from(date.year()) - 1970) * 12 + i32::from(date.month()) - 1,
+            Unit::Week => (hours() + 3 * 24).div_euclid(7 * 24),
+            Unit::Month => (i32::from(local.year()) - 1970) * 12 + i32::from(local.month()) - 1,
         };
         units.div_euclid(self.count)
     }
 
     /// Return the first ns of a window. `i64::MAX` if that is out of range.
     fn first(&self, place: i32) -> i64 {
-        let units = place * self.count;
-        let after = |days: i32| EPOCH.checked_add(SignedDuration::from_hours(24 * i64::from(days)));
-        let date = match self.unit {
-            Unit::Day => after(units),
-            Unit::Week => after(units * 7 - 3),
+        let units = i64::from(place) * i64::from(self.count);
+        let after = |hours| DateTime::from(EPOCH).checked_add(SignedDuration::from_hours(hours));
+        let local = match self.unit {
+            Unit::Hour => after(units),
+            Unit::Week => after((units * 7 - 3) * 24),
             Unit::Month => {
                 let (year, month) = (1970 + units.div_euclid(12), units.rem_euclid(12) + 1);
-                Date::new(year as i16, month as i8, 1)
+                Date::new(year as i16, month as i8, 1).map(DateTime::from)
             }
         };
-        let begin = date.and_then(|date| date.to_zoned_datetime(self.zone.clone()));
-        let ns = begin.map_or(i128::MAX, |begin| begin.timestamp().as_nanosecond());
+        let local = local.and_then(|local| local.checked_add(self.origin));
+        let begin = local.ok().and_then(|local| self.reached(local));
+        let ns = begin.map_or(i128::MAX, Timestamp::as_nanosecond);
         ns.clamp(i128::from(i64::MIN + 1), i128::from(i64::MAX)) as i64
     }
+
+    /// Return when the clocks first show a local time, or skip it.
+    fn reached(&self, local: DateTime) -> Option<Timestamp> {
+        let ambiguous = self.zone.to_ambiguous_timestamp(local);
+        let is_skipped = matches!(ambiguous.offset(), AmbiguousOffset::Gap { .. });
+        let earlier = ambiguous.earlier().ok()?;
+        if is_skipped {
+            return Some(self.zone.following(earlier).next()?.timestamp());
+        }
+        Some(earlier)
+    }
+}
+
+/// Return the time from midnight until `06:00`. Later stages expect the ends of windows at whole quarters of an hour.
+fn time_of_day(text: &str) -> Result<SignedDuration, BuildError> {
+    let time = Time::strptime("%H:%M", text).ok();
+    let time = time.filter(|time| time.minute() % 15 == 0).ok_or_else(|| {
+        BuildError(format!(
+            "origin is a local time at a whole quarter of an hour, as in \"06:00\", not {text:?}"
+        ))
+    })?;
+    Ok(time.duration_since(Time::midnight()))
 }

@@ -51,6 +51,9 @@ struct TimeWindow {
     /// The time zone of calendar windows.
     #[serde(default = "utc")]
     zone: String,
+    /// The local time at which their days begin, such as `06:00`.
+    #[serde(default)]
+    origin: Option<String>,
     /// Whether the windows of a known key have results without items.
     #[serde(default)]
     empty: bool,
@@ -78,9 +81,11 @@ pub(super) fn time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     let given: TimeWindow = config(with)?;
     let frame = match (given.width, &given.every) {
         (Some(ns), None) => Frame::even(ns, given.slide)?,
-        (None, Some(every)) if given.slide.is_none() => {
-            Frame::Calendar(Calendar::compile(every, &given.zone)?)
-        }
+        (None, Some(every)) if given.slide.is_none() => Frame::Calendar(Calendar::compile(
+            every,
+            &given.zone,
+            given.origin.as_deref(),
+        )?),
         _ => {
             return Err(BuildError(
                 "a window needs either width, with or without slide, or every".into(),

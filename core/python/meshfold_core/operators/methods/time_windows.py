@@ -569,6 +569,7 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
         every: str,
         *,
         zone: str = "UTC",
+        origin: str | None = None,
         aggregate: Aggregates | Callable[[tuple[T, ...]], Any] | None = None,
         bounds: bool = False,
         empty: bool = False,
@@ -583,10 +584,11 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
         items_max: int = ITEMS_MAX,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
-        """Group the values of each key by the days, weeks, months, quarters or years of a time zone.
+        """Group the values of each key by the shifts, days, weeks, months, quarters or years of a time zone.
 
-        Windows start at midnight and follow the calendar, so a day may have 23 or 25 hours. `tumbling_window`
-        describes the results and the other parameters.
+        Windows follow the local clocks, so a day may have 23 or 25 hours, and a night shift 7 or 9. A window
+        starts when the clocks first reach or skip its time. `tumbling_window` describes the results and the
+        other parameters.
 
         >>> days = graph.pipe(ticks).calendar_window("1d", zone="Europe/Oslo", aggregate=count())
         >>> with days.stream() as counts:
@@ -594,13 +596,21 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
         ...     list(counts.blocking(timeout=0))
         [2]
 
-        :param every: a number followed by `d`, `w`, `mo`, `q` or `y`, such as `"1d"`
+        :param every: a number followed by `d`, `w`, `mo`, `q` or `y`, such as `"1d"`, or hours that
+            divide a day, such as `"8h"`
         :param zone: the IANA name of a time zone
-        :raises WiringError: if `every` is in hours or less, and in the same cases as `tumbling_window`
+        :param origin: the local time at which a day starts, at a whole quarter of an hour. With `"06:00"`,
+            windows of `"8h"` start at 06:00, 14:00 and 22:00. Defaults to midnight
+        :raises WiringError: for another `every` or `origin`, and in the same cases as `tumbling_window`
         """
         check_calendar(every, f'use tumbling_window("{every}")')
         time, clock = event_clock(event_time, watermark, out_of_orderness, grace, idle, ahead_max)
-        settings = durations(expire) | {"every": every, "zone": zone, "empty": empty or None}
+        settings = durations(expire) | {
+            "every": every,
+            "zone": zone,
+            "origin": origin,
+            "empty": empty or None,
+        }
         stages = time_window_stages(
             "window_time",
             settings,
