@@ -6,9 +6,9 @@ from typing import Final, NoReturn
 import typer
 
 from meshfold_mesh.protocol.event_search import Effect
-from meshfold_ops.cli.event_line import RETENTION_HINT, event_line
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation
+from meshfold_ops.lookup.event_line import RETENTION_HINT, event_line
 
 __all__ = ("show_effects",)
 

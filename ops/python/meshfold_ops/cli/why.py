@@ -13,11 +13,11 @@ from meshfold_mesh.protocol.lineage import EVENTS_MAX, PAGE_CAUSES, Cause
 from meshfold_ops.cli.cause_remarks import omission
 from meshfold_ops.cli.cause_trace import export_causes, export_settings
 from meshfold_ops.cli.effects import show_effects
-from meshfold_ops.cli.event_line import RETENTION_HINT, event_line
 from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.cli.result_flaws import Flaws, find_flaws
 from meshfold_ops.cli.trace import show_spans
+from meshfold_ops.lookup.event_line import RETENTION_HINT, event_line
+from meshfold_ops.lookup.result_flaws import Flaws, find_flaws
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node

@@ -14,7 +14,7 @@ from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.route_lookup.routes import stored_route
-from meshfold_ops.cli.event_line import input_line, key_text
+from meshfold_ops.lookup.event_line import input_line, key_text
 from meshfold_ops.lookup.omissions import EVENTS_MAX, InputEvent, Omissions, find_omissions
 
 if TYPE_CHECKING:
