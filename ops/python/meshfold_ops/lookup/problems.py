@@ -73,7 +73,7 @@ def problems_of(
     problems += (problem for problem in own if _identity(problem) not in known)
     problems.sort(key=lambda problem: (problem.severity != "error", problem.line))
     clocks = [problem for problem in inspector.clock_problems() if problem not in problems]
-    return by_root_cause(problems, responses.answers) + clocks
+    return by_root_cause(problems, responses.answers, inspector.voters) + clocks
 
 
 def problem_lines(errors: list[str], warnings: list[str], problems: Sequence[Problem] = ()) -> list[str]:
