@@ -84,10 +84,29 @@ async def test_a_result_names_its_late_events_until_a_rewind_counts_them(
     await simulated_mesh.advance(20)
     for event in (before[1], (await taxis.results())[51]):
         assert "late" not in await taxis.text(event)
+    assert f"[replaced]  {before[1]}" in await taxis.text(before[1])
+    assert "replaced" not in await taxis.text((await taxis.results())[51])
     assert not (await simulated_mesh.status()).warnings
     flow = (await simulated_mesh.command("status --flow")).out
     assert "no new event since its last start or rewind" in flow
     assert "late" not in flow and "no producer" not in flow
+
+
+async def test_a_provisional_result_is_marked_also_as_a_cause_and_once_it_is_replaced(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    taxis = await Taxis.start(simulated_mesh)
+    taxis.centre.pipe(FARES).tumbling_window("1h", aggregate=mf.sum_(), idle="1s").into(HOURLY, name="hourly")
+    taxis.centre.pipe(HOURLY).map(mf.value * 2).into(PRICED, name="priced")
+    await taxis.publish((1, "a", 10))
+    first, doubled = (await taxis.results())[1], (await taxis.results(PRICED))[2]
+    assert f"[provisional]  {first}" in await taxis.text(first)
+    assert f"[provisional]  {first}" in (await simulated_mesh.command(f"why --route {HOURLY.text}")).out
+    assert (await taxis.why(doubled))["marks"] == {doubled: ["provisional"], first: ["provisional"]}
+
+    await taxis.publish((2, "a", 20), (4, "a", 70))
+    assert (await taxis.why(first))["marks"] == {first: ["replaced", "provisional"]}
+    assert (await taxis.why((await taxis.results())[3]))["marks"] == {}
 
 
 async def test_late_events_are_only_possible_if_a_function_chooses_their_key(

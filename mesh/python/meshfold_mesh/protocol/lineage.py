@@ -25,6 +25,7 @@ __all__ = (
     "LocateRoute",
     "LocatedRoute",
     "Missing",
+    "ProvisionalCause",
     "check_depth",
     "filter_causes",
     "unknown_event",
@@ -83,6 +84,10 @@ class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
     #: the node that described this event and listed its causes, if it is not known to have produced it.
     #: The other fields are then unverified
     reported_by: Name | None = None
+
+
+class ProvisionalCause(Cause, frozen=True):
+    """A provisional result. Only the requester knows that, from the event itself."""
 
 
 class LineageQuery(Record, frozen=True):

@@ -1,6 +1,6 @@
 """`meshfold why`: print the upstream lineage of an event as a tree."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
@@ -18,6 +18,7 @@ from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.trace import show_spans
 from meshfold_ops.lookup.event_line import RETENTION_HINT, event_line
 from meshfold_ops.lookup.result_flaws import Flaws, find_flaws
+from meshfold_ops.lookup.result_marks import Mark, find_marks
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -96,6 +97,7 @@ def why(
     route can be read only on the machine of its node. --trace and --correlation search only the recent events
     in the memory of running nodes.
 
+    It marks each event that is provisional or tainted, or that a later update or a rewind has replaced.
     For a result that is tainted STATE_PARTIAL, it also names the gaps in its input.
     For the result of a window, it names the late events, and the periods that were not measured.
     For a pipeline with a lookup, it names the keys for which a table had no row.
@@ -126,16 +128,9 @@ def why(
             raise ConfigError(
                 "the results of a search cannot be exported", fix="pass the id of one event", item="event"
             )
-        _show_search(
-            call,
-            call.run(
-                lambda node: node.diagnostics.find_lineage(
-                    route=route, trace=trace, correlation=correlation, limit=limit
-                )
-            ),
-            expand=expand,
-        )
-    tree, flaws = call.run(lambda node: _explain(node, event, offset))
+        lineage, marks = call.run(lambda node: _search(node, route, trace, correlation, limit))
+        _show_search(call, lineage, marks, expand=expand)
+    tree, marks, flaws = call.run(lambda node: _explain(node, event, offset))
     silent = sorted(silent_in(tree))
     exported = None
     if settings is not None and tree.known:
@@ -149,9 +144,11 @@ def why(
     else:
         link = [f"trace, if it was sampled (otherwise, use --export): {url}"] if url else []
     call.emit(
-        msgspec.to_builtins(tree) | {"trace_url": url, "exported_trace": exported} | flaws.document(),
+        msgspec.to_builtins(tree)
+        | {"trace_url": url, "exported_trace": exported, "marks": marks}
+        | flaws.document(),
         lambda _: [
-            *cause_lines(tree, expand=expand),
+            *cause_lines(tree, expand=expand, marks=marks),
             *flaws.lines(None if expand else SAME_MAX),
             *_next_page(tree, offset),
             *_retention_hint(tree),
@@ -162,16 +159,27 @@ def why(
     raise typer.Exit(exit_code(silent, holds=tree.known))
 
 
-async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, Flaws]:
+async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, dict[str, list[Mark]], Flaws]:
     tree = await node.diagnostics.why(event, offset=offset)
-    return tree, await find_flaws(node, tree)
+    return tree, await find_marks(node, [tree]), await find_flaws(node, tree)
 
 
-def _show_search(call: Invocation, lineage: FoundLineage, *, expand: bool) -> NoReturn:
+async def _search(
+    node: Node, route: str | None, trace: str | None, correlation: str | None, limit: int
+) -> tuple[FoundLineage, dict[str, list[Mark]]]:
+    lineage = await node.diagnostics.find_lineage(
+        route=route, trace=trace, correlation=correlation, limit=limit
+    )
+    return lineage, await find_marks(node, lineage.events)
+
+
+def _show_search(
+    call: Invocation, lineage: FoundLineage, marks: Mapping[str, Sequence[Mark]], *, expand: bool
+) -> NoReturn:
     """Print the tree of each event that is not in the tree of another one."""
     causes = {event for tree in lineage.events for event in _ids_below(tree)}
     trees = [tree for tree in lineage.events if tree.event not in causes]
-    lines = [line for tree in trees for line in cause_lines(tree, expand=expand)]
+    lines = [line for tree in trees for line in cause_lines(tree, expand=expand, marks=marks)]
     if lineage.more:
         lines.insert(0, "(older events are omitted; see --limit)")
     if not lineage.events:
@@ -181,7 +189,7 @@ def _show_search(call: Invocation, lineage: FoundLineage, *, expand: bool) -> No
             " otherwise, pass an id from `meshfold route export`"
         )
     silent = sorted(set(lineage.silent).union(*map(silent_in, lineage.events)))
-    call.emit(lineage, lambda _: [*lines, *no_response_lines(silent)])
+    call.emit(msgspec.to_builtins(lineage) | {"marks": marks}, lambda _: [*lines, *no_response_lines(silent)])
     raise typer.Exit(exit_code(silent, holds=bool(lineage.events)))
 
 
@@ -191,23 +199,31 @@ def _ids_below(tree: Cause) -> Iterator[str]:
         yield from _ids_below(cause)
 
 
-def cause_lines(tree: Cause, indent: str = "", *, expand: bool = False) -> Iterator[str]:
+def cause_lines(
+    tree: Cause, indent: str = "", *, expand: bool = False, marks: Mapping[str, Sequence[Mark]] | None = None
+) -> Iterator[str]:
     """Yield a line for each event, and a remark wherever causes are omitted or unknown."""
-    yield indent + ("" if tree.direct else "(start of the chain) ") + event_line(tree)
+    marks_by_id = marks or {}
+    yield (
+        indent
+        + ("" if tree.direct else "(start of the chain) ")
+        + event_line(tree, marks_by_id.get(tree.event, ()))
+    )
     indent += "  "
     if not tree.known:
         yield f"{indent}({omission(tree)})"
         return
     for (route, *_), group in groupby(
-        tree.causes, lambda cause: (cause.route, cause.node, cause.known, cause.missing)
+        tree.causes,
+        lambda cause: (cause.route, cause.node, cause.known, cause.missing, marks_by_id.get(cause.event)),
     ):
         same = list(group)
         if len(same) > SAME_MAX and not expand:
-            yield from cause_lines(same[0], indent)
+            yield from cause_lines(same[0], indent, marks=marks)
             yield f"{indent}({len(same) - 2} more of {route or 'them'}; --expand lists them)"
             same = same[-1:]
         for cause in same:
-            yield from cause_lines(cause, indent, expand=expand)
+            yield from cause_lines(cause, indent, expand=expand, marks=marks)
     if tree.truncated:
         yield f"{indent}({omission(tree)})"
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from meshfold_core.history.gap import time_text
@@ -19,8 +20,8 @@ RETENTION_HINT: Final = (
 )
 
 
-def event_line(tree: Cause | Effect) -> str:
-    """Return the route, key, value, producer, time and id of an event."""
+def event_line(tree: Cause | Effect, marks: Sequence[str] = ()) -> str:
+    """Return the route, key, value, producer, time, marks and id of an event."""
     by = f" by {tree.operator}" if tree.operator else ""
     place = f"on {tree.node or 'a node'}"
     if re.fullmatch("[0-9a-f]{16}", tree.node):
@@ -31,7 +32,12 @@ def event_line(tree: Cause | Effect) -> str:
     if isinstance(tree, Cause):
         what += f" (reported by {tree.reported_by})" if tree.reported_by else ""
         what += _content(tree)
-    return f"{what} {place}{by}{_clock(tree.time)}  {tree.event}"
+    labels = [
+        f"tainted: {' '.join(tree.taints)}" if mark == "tainted" and isinstance(tree, Cause) else mark
+        for mark in marks
+    ]
+    state = f" [{', '.join(labels)}]" if labels else ""
+    return f"{what} {place}{by}{_clock(tree.time)}{state}  {tree.event}"
 
 
 def input_line(event: InputEvent) -> str:

@@ -1,10 +1,10 @@
-"""What `meshfold why` says about a stored result besides its causes: gaps, late events and missing rows."""
+"""What explains a stored result besides its causes: gaps, late events and missing rows."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -20,10 +20,17 @@ from meshfold_ops.lookup.omissions import EVENTS_MAX, InputEvent, Omissions, fin
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("Flaws", "find_flaws")
+__all__ = ("Flaws", "Remark", "find_flaws")
 
 #: How far before a tainted result its gaps are looked for.
 GAP_LOOKBACK: Final = timedelta(days=31)
+
+
+class Remark(NamedTuple):
+    """A sentence about a result, and the events that it introduces."""
+
+    text: str
+    events: Sequence[InputEvent] = ()
 
 
 @dataclass
@@ -41,34 +48,36 @@ class Flaws:
         """Return its fields in the output of `--json`."""
         return {"gaps": [*self.gaps, *self.late_gaps, *self.outages], **msgspec.to_builtins(self.omissions)}
 
-    def lines(self, limit: int | None) -> Iterator[str]:
-        """Yield its lines, with up to `limit` entries in each list."""
-        yield from (f"it is tainted STATE_PARTIAL: {gap}" for gap in self.gaps)
-        yield from (f"in its window, {outage}" for outage in self.outages)
+    def remarks(self, limit: int | None) -> Iterator[Remark]:
+        """Yield what it says, about up to `limit` missing rows."""
+        yield from (Remark(f"it is tainted STATE_PARTIAL: {gap}") for gap in self.gaps)
+        yield from (Remark(f"in its window, {outage}") for outage in self.outages)
         if not self.omissions.late_events:
-            yield from (f"it is not tainted, but {gap}" for gap in self.late_gaps)
+            yield from (Remark(f"it is not tainted, but {gap}") for gap in self.late_gaps)
         if certain := [event for event in self.omissions.late_events if event.is_certain]:
-            yield "it lacks these late events:"
-            yield from _event_lines(certain, limit)
+            yield Remark("it lacks these late events:", certain)
         if possible := [event for event in self.omissions.late_events if not event.is_certain]:
-            yield "input came late. It may lack these events of its window, which are in no result:"
-            yield from _event_lines(possible, limit)
+            text = "input came late. It may lack these events of its window, which are in no result:"
+            yield Remark(text, possible)
         for row in self.omissions.missing_rows[:limit]:
             effect = "it lacks" if all(event.is_certain for event in row.events) else "it may lack"
             effect = "these events were joined with None" if row.is_joined else f"{effect} these events"
             key = key_text(row.device, row.key)
-            yield f"{row.table} had no {f'row for{key}' if key else 'matching row'}, so {effect}:"
-            yield from _event_lines(row.events, limit)
+            text = f"{row.table} had no {f'row for{key}' if key else 'matching row'}, so {effect}:"
+            yield Remark(text, row.events)
         if limit is not None and len(self.omissions.missing_rows) > limit:
-            yield f"({len(self.omissions.missing_rows) - limit} more rows were missing; --expand lists them)"
+            more = len(self.omissions.missing_rows) - limit
+            yield Remark(f"({more} more rows were missing; --expand lists them)")
         for reason in dict.fromkeys(self.omissions.unchecked):
-            yield f"not all late events and missing rows can be named: {reason}"
+            yield Remark(f"not all late events and missing rows can be named: {reason}")
 
-
-def _event_lines(events: Sequence[InputEvent], limit: int | None) -> Iterator[str]:
-    yield from (f"  {input_line(event)}" for event in events[:limit])
-    if limit is not None and len(events) > limit:
-        yield f"  ({len(events) - limit} more; --expand lists them)"
+    def lines(self, limit: int | None) -> Iterator[str]:
+        """Yield its lines, with up to `limit` entries in each list."""
+        for text, events in self.remarks(limit):
+            yield text
+            yield from (f"  {input_line(event)}" for event in events[:limit])
+            if limit is not None and len(events) > limit:
+                yield f"  ({len(events) - limit} more; --expand lists them)"
 
 
 async def find_flaws(node: Node, tree: Cause) -> Flaws:

@@ -31,7 +31,7 @@ from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.call import Call, Responses
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
-from meshfold_mesh.protocol.lineage import DEPTH_MAX, WHY, Cause, LineageQuery
+from meshfold_mesh.protocol.lineage import DEPTH_MAX, WHY, Cause, LineageQuery, ProvisionalCause
 from meshfold_mesh.protocol.local_routes import LocalRoute
 from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery
 from meshfold_mesh.protocol.paging import ListingDeadline
@@ -396,5 +396,7 @@ class Inspector:
                     value = (
                         f"({event.omitted_bytes} bytes)" if event.omitted_bytes else preview_json(event.value)
                     )
+                    if event.provisional:
+                        cause = ProvisionalCause(**structs.asdict(cause))
                     return structs.replace(cause, device=event.device, key=event.key, value=value)
         return cause

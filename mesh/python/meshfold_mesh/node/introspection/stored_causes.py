@@ -14,7 +14,7 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.presence.discovery import Discovery
-from meshfold_mesh.protocol.lineage import Cause, LocatedRoute, unknown_event
+from meshfold_mesh.protocol.lineage import Cause, LocatedRoute, ProvisionalCause, unknown_event
 from meshfold_mesh.protocol.local_routes import LocalRoute
 from meshfold_mesh.protocol.value_preview import preview_event, preview_json
 
@@ -250,7 +250,7 @@ def _unknown(ids: list[str], **fields: Any) -> dict[str, StoredCause]:
 
 def _cause_of(stored: StoredEvent) -> StoredCause:
     event = stored.event
-    cause = Cause(
+    cause = (ProvisionalCause if event.provisional else Cause)(
         event=event.id,
         route=event.route.text,
         node="",
