@@ -15,10 +15,19 @@ from meshfold.security import Capability
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.console.listener import listen_on
 from meshfold_ops.console.server import serve
-from tools.sample_depots import LATE, UNKNOWN, fares, running_depots
+from tools.sample_depots import BOROUGHS, LATE, UNKNOWN, fares, running_depots
 from tools.sample_plant import EARLIER_PARTS, Plant, celsius, parts, running_plant
 from tools.sample_shop import running_shop
-from tools.screenshots import CHROMIUM, WAIT_MS, chromium, polled_fleet, show_fleet, simulated, visit
+from tools.screenshots import (
+    CHROMIUM,
+    WAIT_MS,
+    chromium,
+    polled_fleet,
+    replace_feed,
+    show_fleet,
+    simulated,
+    visit,
+)
 
 pytestmark = [
     pytest.mark.slow,
@@ -169,6 +178,19 @@ async def test_the_map_leads_to_the_stages_gaps_and_results_of_a_pipeline(page: 
         await expect(page.locator(".chart .mark")).to_have_count(2)
         await expect(page.locator("td .name.provisional").first).to_have_css("font-style", "italic")
         assert await page.evaluate(FAINT_TEXTS) == []
+        history = page.url
+        for mark in ("provisional", "tainted"):
+            await page.get_by_role("row", name=mark).first.get_by_role("link", name="Why?").click()
+            await expect(page.locator(".tree .event").first).to_contain_text(mark)
+            await visit(page, history)
+        late = page.get_by_role("row").filter(has=page.get_by_role("link", name=BOROUGHS[0], exact=True))
+        await late.nth(-2).get_by_role("link", name="Why?").click()
+        await expect(page.locator("section", has_text="What it lacks")).to_contain_text("Input came late")
+        await expect(page.locator("section", has_text="What it lacks").locator("td").first).to_contain_text(
+            ":"
+        )
+        await visit(page, f"{history.partition('#')[0]}#/live/{fares.text}")
+        await expect(page.get_by_role("row", name="provisional").first).to_be_visible()
         await page.get_by_role("link", name="Problems").click()
         await expect(page.locator(".consequences").first).to_contain_text("As a result")
 
@@ -176,11 +198,12 @@ async def test_the_map_leads_to_the_stages_gaps_and_results_of_a_pipeline(page: 
 async def test_a_pipeline_says_whom_it_waits_for_and_how_far_its_rewind_is(page: Page) -> None:
     documents = (await simulated("sample_depots")).splitlines(keepends=True)
     base = page.url.partition("#")[0]
-    await page.route("**/api/feeds/consumer?*", lambda request: request.fulfill(body=documents[0]))
+    await replace_feed(page, "consumer", documents[0])
+    await page.goto("about:blank")
     await visit(page, f"{base}#/consumer/fares/centre")
     await expect(page.locator("section:has(h2:text('Waiting for')) td").first).to_have_text("depot-west")
     assert await page.get_by_label("Progress of the rewind").count() == 0
-    del documents[0]
+    await replace_feed(page, "consumer", documents[1])
     await page.reload()
     await expect(page.get_by_label("Progress of the rewind")).to_have_attribute(
         "value", re.compile(r"^0\.\d")
@@ -302,7 +325,7 @@ async def test_a_network_shows_templates_threads_and_a_stopped_actor(page: Page,
     await expect(page.get_by_label("good to label")).to_have_text("2 queued")
 
 
-async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_metrics(
+async def test_a_used_link_is_locked_and_a_stopped_console_shows_only_stale_metrics(
     browser: Browser, plant: Plant
 ) -> None:
     async with await browser.new_page() as first, await browser.new_page() as second:
@@ -314,8 +337,8 @@ async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_metrics(
             await expect(first.locator(".who")).to_contain_text("read-only")
             await visit(second, link)
             await expect(second.locator("h1")).to_contain_text("locked")
-        await expect(first.get_by_role("alert")).to_contain_text("does not respond")
-        assert await first.locator(".metrics").count() == 0
+        await expect(first.get_by_role("status")).to_contain_text("does not respond")
+        assert await first.locator(".figure[data-state=current]").count() == 0
 
 
 @pytest.mark.parametrize("count", [6, pytest.param(200, marks=pytest.mark.soak)])

@@ -30,7 +30,8 @@ def open_feed(link: str) -> Any:
         urllib.request.Request(f"{base}api/login", b"", {"authorization": f"Bearer {token}"})
     ) as answer:
         headers = {"authorization": f"Bearer {json.load(answer)['key']}"}
-    feed = fetch(urllib.request.Request(f"{base}api/feeds/mesh", headers=headers))
+    wanted = json.dumps({"stream": "test", "feeds": {"1": ["mesh", ""]}}).encode()
+    feed = fetch(urllib.request.Request(f"{base}api/stream", wanted, headers))
     assert any(b"status/edge" in line for line in feed)
     return feed
 

@@ -5,6 +5,7 @@ python -m tools.screenshots [FOLDER]      the default is docs/images
 
 import asyncio
 import contextlib
+import json
 import shutil
 import sys
 import tempfile
@@ -37,6 +38,15 @@ VANS = 200
 SITES = 30
 #: Seconds in which the measurements of a new view become fresh.
 SETTLE_S = 2.0
+#: Replaces each line of one feed as the page parses it.
+REPLACE_FEED = """(() => {
+  const parse = JSON.parse;
+  const [name, recorded] = [%s, %s];
+  JSON.parse = (text) => {
+    const line = parse(text);
+    return line?.feed?.startsWith(`${name} `) ? { feed: line.feed, sent: line.sent, ...recorded } : line;
+  };
+})()"""
 
 
 @contextlib.asynccontextmanager
@@ -73,9 +83,14 @@ async def polled_fleet(vans: int, *, silent: int) -> bytes:
     return await simulated("sample_fleet", vans, silent)
 
 
+async def replace_feed(page: Page, name: str, line: bytes) -> None:
+    """Replace a feed with a line that a simulation has printed, from the next load of the page on."""
+    await page.add_init_script(REPLACE_FEED % (json.dumps(name), line.decode()))
+
+
 async def show_fleet(page: Page, url: str, fleet: bytes) -> None:
     """Load the console with the result of `polled_fleet` in the place of its own mesh."""
-    await page.route("**/api/feeds/mesh?*", lambda request: request.fulfill(body=fleet))
+    await replace_feed(page, "mesh", fleet)
     await page.goto("about:blank")
     await visit(page, url)
 
@@ -83,8 +98,8 @@ async def show_fleet(page: Page, url: str, fleet: bytes) -> None:
 async def take_sites(page: Page, base: str, images: Path, lines: bytes) -> None:
     """Write the pictures of what `sample_sites.py` has printed."""
     mesh, gateway, consumers = lines.splitlines(keepends=True)
-    await page.route("**/api/feeds/node?*", lambda request: request.fulfill(body=gateway))
-    await page.route("**/api/feeds/consumers?*", lambda request: request.fulfill(body=consumers))
+    await replace_feed(page, "node", gateway)
+    await replace_feed(page, "consumers", consumers)
     await show_fleet(page, f"{base}#/map", mesh)
     await page.locator(".fleet summary").click()
     await page.locator(".tile").first.wait_for()

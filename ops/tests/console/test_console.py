@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import hashlib
+import json
 import sys
 
 import numpy
@@ -30,7 +31,8 @@ async def test_a_console_link_works_once_and_nothing_works_without_it(mesh: Loca
     async with mesh.node("hub"), console(mesh, "operator") as (client, _, (used, fresh)):
         assert (await client.post("api/login", headers=bearer(used))).status_code == 401
         for wrong in (bearer(used), bearer(fresh), {"authorization": ""}):
-            assert (await client.get("api/feeds/mesh", headers=wrong)).status_code == 401
+            assert (await client.post("api/stream", headers=wrong)).status_code == 401
+            assert (await client.put("api/stream", headers=wrong)).status_code == 401
             assert (await client.post("api/actions/revoke", headers=wrong)).status_code == 401
         assert (await client.post("api/login", headers=bearer(fresh))).status_code == 200
         for foreign in ({"host": "rebound.example"}, {"host": "[::"}, {"origin": "http://127.0.0.1:1"}):
@@ -39,6 +41,21 @@ async def test_a_console_link_works_once_and_nothing_works_without_it(mesh: Loca
         assert (await client.get("", headers=tunnel)).status_code == 200
         assert (await client.get("%2e%2e/api.py")).status_code == 404
         assert "default-src 'self'" in (await client.get("")).headers["content-security-policy"]
+
+
+async def test_one_stream_carries_the_feeds_of_a_window_and_outlives_an_error(mesh: LocalMesh) -> None:
+    def wanted(**feeds: tuple[str, str]) -> dict[str, object]:
+        return {"stream": "window", "feeds": feeds}
+
+    async with mesh.node("hub"), console(mesh, "operator") as (client, _, _):
+        assert (await client.post("api/stream", json=wanted(a=("unknown", "")))).status_code == 404
+        assert (await client.post("api/stream", content="{")).status_code == 400
+        async with client.stream("POST", "api/stream", json=wanted(a=("history", "{"))) as answer:
+            lines = (json.loads(text) async for text in answer.aiter_lines())
+            assert (await anext(lines))["retryable"] is False
+            await client.put("api/stream", json=wanted(a=("history", "{"), b=("rules", "")))
+            line = await anext(lines)
+            assert (line["feed"], line["set"]) == ("b", {"revisions": []})
 
 
 @pytest.mark.slow
@@ -96,8 +113,9 @@ async def test_a_route_is_read_only_while_a_page_shows_it(mesh: LocalMesh) -> No
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, node, _):
         await hub.bridge.share(counts).ready(WAIT_S)
 
-        async def visit(number: int) -> None:
-            hub.bridge.graph.publish(counts, number)
+        async def visit(number: int, *, is_published: bool = False) -> None:
+            if not is_published:
+                hub.bridge.graph.publish(counts, number)
             async with feed(client, "route", counts.text) as values:
                 await values(lambda found: [row["cells"][0][1] for row in found["latest"]] == [str(number)])
                 bridge = node.bridge.read(counts)
@@ -105,6 +123,7 @@ async def test_a_route_is_read_only_while_a_page_shows_it(mesh: LocalMesh) -> No
 
         await visit(1)
         await visit(2)
+        await visit(2, is_published=True)
 
 
 @pytest.mark.slow
@@ -120,9 +139,10 @@ async def test_what_a_page_shows_is_asked_for_without_the_rest(mesh: LocalMesh) 
             await panel.bridge.read(one).ready(WAIT_S)
             hub.bridge.graph.publish(one, 1)
         seen = await mesh_feed(lambda found: len(found.get("flow/panel", {}).get("routes", ())) == 2)
-        while "watched/panel" not in seen or seen.get("totals/panel", {}).get("routes") != 2:
-            await client.get("api/feeds/watch", params={"of": f"map {counts.text}"})
-            await mesh_feed(bool)
+        async with feed(client, "watch", f"map {counts.text}"):
+            await mesh_feed(
+                lambda found: "watched/panel" in found and found.get("totals/panel", {}).get("routes") == 2
+            )
         assert [row["route"] for row in seen["watched/panel"]["routes"]] == [counts.text]
         assert seen["watched/panel"]["at"] <= seen["now"] and "watched/hub" not in seen
 

@@ -84,7 +84,12 @@ async def test_a_history_has_the_newest_rows_and_the_extremes_of_its_time(mesh: 
         span = {"route": NUMBERS.text, "since_ms": begin_ms + 99_500, "until_ms": begin_ms + 499_500}
         async with feed(client, "history", json.dumps(span)) as history:
             past = await history(lambda found: "rows" in found)
-        for wrong in ("{", json.dumps({"route": RESULTS.text}), json.dumps(span | {"until_ms": 10**30})):
+        for wrong in (
+            "{",
+            json.dumps({"route": RESULTS.text}),
+            json.dumps(span | {"until_ms": -(10**18)}),
+            json.dumps(span | {"before": "x"}),
+        ):
             async with feed(client, "history", wrong) as history:
                 assert list(await history(bool)) == ["error"]
     assert (past["events"], past["gaps"]) == (400, [])
@@ -103,7 +108,7 @@ def test_an_envelope_is_bounded_and_loses_no_spike(keys: int) -> None:
                 str(number % keys),
                 {"bar": 50 if number == 12_345 else number % 7},
                 f"e{number}",
-                "tainted" if number == 7003 else "",
+                "tainted" if number == 7003 else None,
             )
         )
     points = envelope.points()
@@ -199,8 +204,11 @@ async def test_dead_letters_of_a_queue_and_of_a_failover_pipeline_are_listed_and
             hub.stream(RESULTS) as results,
         ):
             await (await anext(jobs)).nack(retryable=False, reason="no paper")
-            async with feed(client, "mesh"), feed(client, "letters") as letters:
-                await client.get("api/feeds/watch?of=health")
+            async with (
+                feed(client, "mesh"),
+                feed(client, "watch", "health"),
+                feed(client, "letters") as letters,
+            ):
                 queue, pipeline = (await letters(lambda found: len(found["holders"]) == 2))["holders"]
             assert (
                 "no paper" in queue["letters"][0]["reason"]

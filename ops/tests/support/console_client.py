@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any
 
@@ -46,7 +47,7 @@ async def feed(
     async def reaches(condition: Callable[[Document], object]) -> Document:
         async for text in lines:
             line = json.loads(text)
-            document.update(line.get("set", line))
+            document.update(line["set"] if "set" in line else {"error": line["error"]})
             for key in line.get("gone", ()):
                 del document[key]
             if condition(document):
@@ -55,7 +56,9 @@ async def feed(
 
     async with (
         asyncio.timeout(WAIT_S),
-        client.stream("GET", f"api/feeds/{name}", params={"of": of}) as answer,
+        client.stream(
+            "POST", "api/stream", json={"stream": uuid.uuid4().hex, "feeds": {"1": [name, of]}}
+        ) as answer,
     ):
         lines = answer.aiter_lines()
         yield reaches

@@ -4,11 +4,10 @@ Static files are public, while feeds and actions require a session. The session 
 Authorization header, because a browser would also send a cookie to every other server on this machine.
 """
 
-import contextlib
-from collections.abc import AsyncGenerator, Callable, Container
+from collections.abc import Callable
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from starlette.applications import Starlette
@@ -22,10 +21,12 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshfold_core.asgi import authenticate
 from meshfold_core.browser_checks import host_name, is_loopback, page_headers
+from meshfold_core.concurrency.scope import Scope as TaskScope
 from meshfold_core.errors import GrantDenied, MeshfoldError
 from meshfold_mesh.node import Node
-from meshfold_ops.console.feeds import ACTIONS, Document, Feed
+from meshfold_ops.console.feeds import ACTIONS, Feed
 from meshfold_ops.console.logins import Logins
+from meshfold_ops.console.stream import FeedStream, WantedFeeds
 
 __all__ = ("HEADERS", "Api")
 
@@ -41,20 +42,29 @@ HEADERS: Final = (
 class Api:
     """The web application.
 
+    :param describe: returns the text with which a page shows an error
     :param on_login: called when a link was used, and a new one exists
     """
 
     def __init__(
-        self, node: Node, feeds: dict[str, Feed], logins: Logins, on_login: Callable[[], None]
+        self,
+        node: Node,
+        feeds: dict[str, Feed],
+        describe: Callable[[MeshfoldError], str],
+        logins: Logins,
+        on_login: Callable[[], None],
     ) -> None:
         self._node = node
         self._feeds = feeds
+        self._describe = describe
+        self._streams: dict[str, FeedStream] = {}
         self._logins = logins
         self._on_login = on_login
         self.app = Starlette(
             routes=[
                 Route("/api/login", self._login, methods=["POST"]),
-                Route("/api/feeds/{name}", self._feed),
+                Route("/api/stream", self._open_stream, methods=["POST"]),
+                Route("/api/stream", self._change_stream, methods=["PUT"]),
                 Route("/api/actions/{name}", self._act, methods=["POST"]),
                 Mount("/", StaticFiles(directory=STATIC, html=True)),
             ],
@@ -68,21 +78,50 @@ class Api:
         self._on_login()
         return JSONResponse({"key": key})
 
-    def _admit(self, request: Request, known: Container[str]) -> tuple[str, str]:
-        """Authenticate a request, and return the name of its feed or action and its subject."""
+    def _admit(self, request: Request) -> None:
         if not self._logins.knows(_bearer(request)):
             raise HTTPException(HTTPStatus.UNAUTHORIZED)
         authenticate(request.scope)
-        if request.path_params["name"] not in known:
-            raise HTTPException(HTTPStatus.NOT_FOUND)
-        return request.path_params["name"], request.query_params.get("of", "")
 
-    async def _feed(self, request: Request) -> Response:
-        name, subject = self._admit(request, self._feeds)
-        return StreamingResponse(_changes(self._feeds[name](subject)), media_type="application/x-ndjson")
+    async def _wanted(self, request: Request) -> WantedFeeds:
+        self._admit(request)
+        try:
+            wanted = msgspec.json.decode(await request.body(), type=WantedFeeds)
+        except msgspec.DecodeError as error:
+            raise HTTPException(HTTPStatus.BAD_REQUEST, str(error)) from None
+        if any(name not in self._feeds for name, _ in wanted.feeds.values()):
+            raise HTTPException(HTTPStatus.NOT_FOUND)
+        return wanted
+
+    async def _open_stream(self, request: Request) -> ASGIApp:
+        wanted = await self._wanted(request)
+
+        async def respond(scope: Scope, receive: Receive, send: Send) -> None:
+            async with TaskScope("feeds") as tasks:
+                stream = self._streams[wanted.stream] = FeedStream(tasks, self._feeds, self._describe)
+                try:
+                    stream.select(wanted.feeds)
+                    await StreamingResponse(stream.lines(), media_type="application/x-ndjson")(
+                        scope, receive, send
+                    )
+                finally:
+                    self._streams.pop(wanted.stream, None)
+
+        return respond
+
+    async def _change_stream(self, request: Request) -> Response:
+        """A stream that has ended is no error, because its window notices that by itself."""
+        wanted = await self._wanted(request)
+        if wanted.stream in self._streams:
+            self._streams[wanted.stream].select(wanted.feeds)
+        return Response(status_code=HTTPStatus.NO_CONTENT)
 
     async def _act(self, request: Request) -> Response:
-        name, subject = self._admit(request, ACTIONS)
+        self._admit(request)
+        name = request.path_params["name"]
+        if name not in ACTIONS:
+            raise HTTPException(HTTPStatus.NOT_FOUND)
+        subject = request.query_params.get("of", "")
         try:
             return JSONResponse(msgspec.to_builtins(await ACTIONS[name](self._node, subject)))
         except MeshfoldError as error:
@@ -109,19 +148,3 @@ class _SameOriginOnly:
 
 def _bearer(request: Request) -> str:
     return request.headers.get("authorization", "").removeprefix("Bearer ")
-
-
-async def _changes(documents: AsyncGenerator[Document]) -> AsyncGenerator[bytes]:
-    """Yield a JSON line with the changed and removed fields of each document. An error ends the stream."""
-    sent: dict[str, Any] = {}
-    try:
-        async with contextlib.aclosing(documents):
-            async for document in documents:
-                parts = document if isinstance(document, dict) else msgspec.structs.asdict(document)
-                changed = {
-                    key: part for key, part in parts.items() if key not in sent or sent[key] is not part
-                }
-                yield msgspec.json.encode({"set": changed, "gone": list(sent.keys() - parts)}) + b"\n"
-                sent = parts
-    except MeshfoldError as error:
-        yield msgspec.json.encode({"error": str(error)}) + b"\n"

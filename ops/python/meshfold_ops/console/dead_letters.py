@@ -90,7 +90,7 @@ async def dead_letters_feed(node: Node, poller: MeshPoller) -> AsyncGenerator[_L
         except MeshfoldError as error:
             if isinstance(error, GrantDenied):
                 denials[holder] = str(error)
-            return TaskDeadLetters(holder, dead, [], str(error))
+            return TaskDeadLetters(holder, dead, [], poller.describe(error))
 
     while True:
         candidates = await _candidates(node, poller)

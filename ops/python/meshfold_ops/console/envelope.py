@@ -7,7 +7,8 @@ events have extremes of their own, so that they stay visible too.
 from collections.abc import Iterator
 from typing import Final
 
-from meshfold_ops.console.event_rows import FIELDS_MAX, Mark, Point
+from meshfold_ops.console.event_rows import FIELDS_MAX, Point
+from meshfold_ops.lookup.result_marks import Mark
 
 __all__ = ("ALL_KEYS", "Envelope")
 
@@ -16,9 +17,11 @@ SPANS_MAX: Final = 256
 #: The maximum number of keys with their own series. Beyond it, all keys share the series `ALL_KEYS`.
 LINES_MAX: Final = 6
 ALL_KEYS: Final = "all keys"
+#: The keys that are counted.
+KEYS_MAX: Final = 10_000
 
 #: A number, its time in ms, and the id and the mark of its event.
-_Sample = tuple[float, float, str, Mark]
+_Sample = tuple[float, float, str, Mark | None]
 
 
 class Envelope:
@@ -29,18 +32,23 @@ class Envelope:
 
     def __init__(self) -> None:
         self._span_ms = 1
-        self._spans: dict[int, dict[tuple[str | None, str, Mark], tuple[_Sample, _Sample]]] = {}
+        self._spans: dict[int, dict[tuple[str | None, str, Mark | None], tuple[_Sample, _Sample]]] = {}
         self._keys: set[str | None] = set()
         self._fields: dict[str, None] = {}
+
+    @property
+    def keys(self) -> int:
+        """The number of keys, up to `KEYS_MAX`."""
+        return len(self._keys)
 
     def add(self, point: Point) -> None:
         """Add the numeric fields of an event."""
         time_ms, key, numbers, event_id, mark = point
         if not numbers:
             return
-        if key not in self._keys and len(self._keys) <= LINES_MAX:
+        if key not in self._keys and len(self._keys) < KEYS_MAX:
             self._keys.add(key)
-            if len(self._keys) > LINES_MAX:
+            if len(self._keys) == LINES_MAX + 1:
                 self._regroup()
         for field, number in numbers.items():
             if field in self._fields or len(self._fields) < FIELDS_MAX:
@@ -52,7 +60,7 @@ class Envelope:
 
     def points(self) -> list[Point]:
         """Return the extremes in the order of their times."""
-        numbers: dict[tuple[float, str | None, str, Mark], dict[str, float]] = {}
+        numbers: dict[tuple[float, str | None, str, Mark | None], dict[str, float]] = {}
         for key, field, (number, time_ms, event_id, mark) in self._samples():
             numbers.setdefault((time_ms, key, event_id, mark), {})[field] = number
         return sorted(
@@ -68,7 +76,7 @@ class Envelope:
 
     def _keep(self, key: str | None, field: str, sample: _Sample) -> None:
         lines = self._spans.setdefault(int(sample[1] // self._span_ms), {})
-        line = (ALL_KEYS if len(self._keys) > LINES_MAX else key, field, sample[3])
+        line = (ALL_KEYS if self.keys > LINES_MAX else key, field, sample[3])
         low, high = lines.get(line, (sample, sample))
         lines[line] = min(low, sample), max(high, sample)
 

@@ -1,8 +1,8 @@
 """Converts events to table rows, with one cell per field, and to chart points."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import islice
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -11,12 +11,12 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.keys import key_path
 from meshfold_core.model.results import bounds_of
 from meshfold_mesh.protocol.call import Record
+from meshfold_ops.lookup.result_marks import Mark, marks_of
 
-__all__ = ("FIELDS_MAX", "EventRow", "Mark", "Point", "point_of", "rows_of")
+__all__ = ("FIELDS_MAX", "EventRow", "Point", "point_of", "rows_of")
 
-Mark = Literal["", "provisional", "tainted"]
-#: The time in ms, the device and key, the numbers in the value by their fields, the event id, and the mark.
-Point = tuple[float, str | None, dict[str, float], str, Mark]
+#: The time in ms, the device and key, the numbers in the value by field, the event id, and its first mark.
+Point = tuple[float, str | None, dict[str, float], str, Mark | None]
 
 #: The fields of a value that are shown.
 FIELDS_MAX: Final = 24
@@ -39,16 +39,22 @@ class EventRow(Record, frozen=True):
     #: fields beyond `FIELDS_MAX`
     more_fields: int
     taints: list[str]
-    provisional: bool
+    marks: list[Mark]
     #: `window_start` and `window_end`, if it is the result of a window
     bounds_ms: dict[str, float]
     #: the `data:` URL of a picture of its tensor
     picture: str | None = None
 
 
-def rows_of(events: Iterable[Event[Any]]) -> list[EventRow]:
-    """Return the rows of a table."""
-    return [_row(event, pictured=place < PICTURES_MAX) for place, event in enumerate(events)]
+def rows_of(events: Iterable[Event[Any]], replaced: Container[str] = ()) -> list[EventRow]:
+    """Return the rows of a table.
+
+    :param replaced: the ids of the results that later ones have replaced
+    """
+    return [
+        _row(event, pictured=place < PICTURES_MAX, is_replaced=event.id in replaced)
+        for place, event in enumerate(events)
+    ]
 
 
 def point_of(event: Event[Any]) -> Point:
@@ -56,8 +62,8 @@ def point_of(event: Event[Any]) -> Point:
     numbers = ((name, item) for name, item in _fields(_value(event), "") if isinstance(item, int | float))
     named: dict[str, float] = {_short(name): number for name, number in islice(numbers, FIELDS_MAX)}
     time_ns = event.time if event.window_start is None else event.window_start
-    mark: Mark = "provisional" if event.provisional else "tainted" if event.taints else ""
-    return time_ns / 1e6, key_path(event), named, event.id, mark
+    marks = marks_of(is_provisional=event.provisional, taints=event.taints)
+    return time_ns / 1e6, key_path(event), named, event.id, marks[0] if marks else None
 
 
 def _short(name: str) -> str:
@@ -65,7 +71,7 @@ def _short(name: str) -> str:
     return name if len(name) <= CELL_CHARS_MAX else "…" + name[-CELL_CHARS_MAX:]
 
 
-def _row(event: Event[Any], *, pictured: bool) -> EventRow:
+def _row(event: Event[Any], *, pictured: bool, is_replaced: bool) -> EventRow:
     fields = list(_fields(_value(event), ""))
     return EventRow(
         id=event.id,
@@ -75,7 +81,7 @@ def _row(event: Event[Any], *, pictured: bool) -> EventRow:
         cells=[(_short(name), _cell(item)) for name, item in fields[:FIELDS_MAX]],
         more_fields=max(0, len(fields) - FIELDS_MAX),
         taints=event.taints,
-        provisional=event.provisional,
+        marks=marks_of(is_provisional=event.provisional, taints=event.taints, is_replaced=is_replaced),
         bounds_ms={name: time_ns / 10**6 for name, time_ns in bounds_of(event).items()},
         picture=_picture(event) if pictured and event.route.schema.kind == "tensor" else None,
     )

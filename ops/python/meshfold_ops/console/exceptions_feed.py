@@ -43,7 +43,7 @@ async def exceptions_feed(node: Node, poller: MeshPoller) -> AsyncGenerator[dict
         except GrantDenied:
             known[name] = _NodeExceptions(counted, at, withheld=True)
         except MeshfoldError as error:
-            known[name] = _NodeExceptions((), at, error=str(error))
+            known[name] = _NodeExceptions((), at, error=poller.describe(error))
 
     while True:
         counters = {

@@ -27,12 +27,14 @@ from meshfold_ops.console.dead_letters import dead_letter_feed, dead_letters_fee
 from meshfold_ops.console.exceptions_feed import exceptions_feed
 from meshfold_ops.console.history_feed import history_feed
 from meshfold_ops.console.node_feed import local_values, node_feed
-from meshfold_ops.console.poller import MeshPoller
+from meshfold_ops.console.poller import WATCH_S, MeshPoller
 from meshfold_ops.console.route_feed import RouteFeed
 from meshfold_ops.console.rules_feed import rules_feed
 from meshfold_ops.console.schedule import interval_after, next_step
 from meshfold_ops.lookup.grants import revoke_grant
 from meshfold_ops.lookup.links import list_links
+from meshfold_ops.lookup.result_flaws import Remark, find_flaws
+from meshfold_ops.lookup.result_marks import Mark, find_marks
 from meshfold_ops.lookup.traces import MeshTrace, find_spans
 
 __all__ = ("ACTIONS", "Document", "Feed", "feeds_of")
@@ -43,14 +45,17 @@ Document: TypeAlias = msgspec.Struct | dict[str, Record | float]
 #: until the page leaves or nothing more can change.
 Feed = Callable[[str], AsyncGenerator[Document]]
 ROWS_MAX: Final = 1000
+#: The entries of each list of late events or missing rows.
+REMARKED_MAX: Final = 200
 
 
 class _Why(Record, frozen=True):
     tree: Cause
-
-
-class _WhyWithTrace(_Why, frozen=True):
-    trace: MeshTrace
+    #: by event id
+    marks: dict[str, list[Mark]]
+    #: each with the number of its events that are omitted. These two fields are None until they are known
+    remarks: list[tuple[Remark, int]] | None = None
+    trace: MeshTrace | None = None
 
 
 class _Denials(Record, frozen=True):
@@ -99,11 +104,11 @@ async def _mesh(poller: MeshPoller) -> AsyncGenerator[Document]:
 
 
 async def _watch(poller: MeshPoller, subjects: str) -> AsyncGenerator[Document]:
-    """Record what a page shows, and end immediately,
-    because browsers allow only six connections per server.
-    """
-    poller.watch(subjects.split())
-    yield NOTHING
+    """Have the poller prefer what a page shows."""
+    while True:
+        poller.watch(subjects.split())
+        yield NOTHING
+        await asyncio.sleep(WATCH_S / 2)
 
 
 async def _credit(node: Node, subject: str) -> QueryResponse:
@@ -133,8 +138,14 @@ async def _denials(node: Node) -> _Denials:
 async def _why(node: Node, subject: str) -> AsyncGenerator[Document]:
     event, _, offset = subject.partition(" ")
     tree = await node.diagnostics.why(event, offset=int(offset[:18]) if offset.isdecimal() else 0)
-    yield _Why(tree)
-    yield _WhyWithTrace(tree, await find_spans(node, TraceQuery(event=event)))
+    marks = await find_marks(node, [tree])
+    yield _Why(tree, marks)
+    remarks = [
+        (Remark(text, events[:REMARKED_MAX]), len(events[REMARKED_MAX:]))
+        for text, events in (await find_flaws(node, tree)).remarks(REMARKED_MAX)
+    ]
+    yield _Why(tree, marks, remarks)
+    yield _Why(tree, marks, remarks, await find_spans(node, TraceQuery(event=event)))
 
 
 #: The actions that a page can trigger. The node that performs one checks the user's permission.

@@ -51,6 +51,8 @@ class MeshPart(Record, frozen=True, kw_only=True):
     consequences: dict[str, tuple[str, ...]]
     #: the nodes that are offline within the `offline_max` of their roles; they are not in `nodes`
     offline: list[str]
+    #: when the console last heard its broker, if that is unreachable. All other parts are then the last known
+    broker_lost_at: float | None = None
 
 
 class MembersPart(Record, frozen=True):

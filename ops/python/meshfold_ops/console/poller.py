@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import heapq
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -27,9 +27,11 @@ from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
 from meshfold_mesh.protocol.members import list_members
 from meshfold_mesh.protocol.problem import Problem, ProblemKind, lines_of
 from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
+from meshfold_mesh.protocol.root_causes import is_voter_outage
 from meshfold_mesh.protocol.route_rows import ONLY_MAX, RowsQuery
 from meshfold_mesh.route_lookup.declarations import ask_voters
 from meshfold_mesh.route_lookup.routes import stored_routes
+from meshfold_ops.console.broker_probe import BrokerProbe
 from meshfold_ops.console.parts import (
     CatalogPart,
     FlowPart,
@@ -46,7 +48,7 @@ from meshfold_ops.console.parts import (
 from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, interval_after
 from meshfold_ops.lookup.problems import PROBLEMS_S, leader_problems, problems_of
 
-__all__ = ("SLOW_S", "MeshPoller")
+__all__ = ("SLOW_S", "WATCH_S", "MeshPoller")
 
 #: Seconds between queries for the member list and the leaders.
 VOTERS_S: Final = 2.0
@@ -67,18 +69,30 @@ SLOW_S: Final = 1.0
 NEW_PER_STEP: Final = 8
 #: The number of sites whose outgoing routes are queried. The sites of a fleet usually get the same ones.
 DETAILED_SITES_MAX = 4
+_NO_BROKER: Final = Problem(
+    ProblemKind.BROKER,
+    "",
+    "",
+    "the broker is unreachable",
+    "check the NATS server, and the network between it and the console",
+    consequences=("the state of the nodes is unknown, and all values are stale",),
+)
 
 
 class MeshPoller:
     """Keeps `parts` up to date: `mesh`, `members`, `stored`, and one `KIND/NODE` entry per response.
 
-    A part is replaced and never mutated, so feeds can detect changes by identity.
+    A part is replaced and never mutated, so feeds can detect changes by identity. The part of a failed query
+    is removed, except for `totals`, whose counts remain the last known ones while the node is a member.
     """
 
     def __init__(self, node: Node, scope: Scope) -> None:
         self._scope = scope
         self.parts: dict[str, PolledPart] = {}
         self._node = node
+        self._broker = BrokerProbe(node.diagnostics.transport)
+        #: the problem that makes queries fail, whichever node they are sent to
+        self._outage: Problem | None = None
         self._members: dict[str, Peer] = {}
         self._reports: dict[str, Report] = {}
         self._kinds: dict[str, Callable[[Peer, float], Awaitable[PolledPart | None]]] = {
@@ -113,6 +127,9 @@ class MeshPoller:
             self._of_leader = []
             self._stored_due = self._recorded_due = now
         self._stepped = now
+        if self._broker.check(now) == "unreachable":
+            self._lose_broker()
+            return
         if now - self._listed >= VOTERS_S:
             self._listed = now
             self._start(("members", ""), self._list_members)
@@ -136,9 +153,21 @@ class MeshPoller:
         shown = self._shown | dict.fromkeys(subjects, time.monotonic())
         self._shown = dict(heapq.nlargest(WATCHED_MAX, shown.items(), key=lambda item: item[1]))
 
+    def describe(self, error: MeshfoldError) -> str:
+        """Return the text of an error, or that of the outage which has caused it."""
+        if not error.retryable:
+            return str(error)
+        outage = _NO_BROKER if self._broker.check(time.monotonic()) == "unreachable" else self._outage
+        return str(error) if outage is None else outage.line
+
     def reports(self) -> dict[str, Report]:
         """Return the latest report of each node that responds."""
         return {name: report for name, report in self._reports.items() if f"status/{name}" in self.parts}
+
+    def _lose_broker(self) -> None:
+        if self._outage is not _NO_BROKER or "mesh" not in self.parts:
+            self._errors.clear()
+            self._publish([_NO_BROKER], {})
 
     def _watched(self) -> Iterator[tuple[Part, float]]:
         for name, routes in self._reads.items():
@@ -165,12 +194,15 @@ class MeshPoller:
                 for other in self._errors.keys() & {(kind, key[1]) for kind in PERIODS_S}:
                     self._start_query(*other)
         except MeshfoldError as error:
+            if self._broker.check(time.monotonic()) != "reachable":
+                return  # the node may not be to blame
             if key[0] != "watched":  # this query may never be repeated, so its error would never clear
                 self._errors[key] = str(error)
                 self._tolerated.discard(key)
                 if key[1] in self._members and self._members[key[1]].is_offline_after(error):
                     self._tolerated.add(key)
-            self.parts.pop("/".join(key), None)
+            if key[0] != "totals":
+                self.parts.pop("/".join(key), None)
         changed = key[0] == "status" and (first or key[1] in self._node.diagnostics.inspector.voters)
         if key[0] == "members" or changed or before != self._errors.get(key):
             self._summarize()
@@ -206,9 +238,9 @@ class MeshPoller:
     async def _list_members(self) -> None:
         peers = await self._node.diagnostics.inspector.peers(follow=True)
         if peers.complete:
-            self._keep_members(peers.by_name)
             self._silent = peers.silent
             self._offline = peers.offline
+            self._keep_members(peers.by_name)
         else:
             self._members = self._members | peers.by_name
         self._query_new_members()
@@ -229,9 +261,13 @@ class MeshPoller:
             self._reads.pop(key[1], None)
             self._reports.pop(key[1], None)
             self._errors.pop(key, None)
-            self.parts.pop("/".join(key), None)
+            if key[0] != "totals":
+                self.parts.pop("/".join(key), None)
             if key in self._jobs:
                 self._jobs[key].cancel()
+        remaining = {f"totals/{name}" for name in (*members, *self._silent, *self._offline)}
+        for name in [name for name in self.parts if name.startswith("totals/") and name not in remaining]:
+            del self.parts[name]
 
     def _start_query(self, kind: str, name: str) -> None:
         self._schedule.asked[kind, name] = time.monotonic()
@@ -314,8 +350,9 @@ class MeshPoller:
         return LinksPart([site_of(link, known.get(link.site), now) for link in links], sorted(leaving), at)
 
     def _summarize(self) -> None:
-        inspector = self._node.diagnostics.inspector
-        voters = inspector.voters
+        if self._broker.check(time.monotonic()) == "unreachable":
+            return
+        voters = self._node.diagnostics.inspector.voters
         reports = self.reports()
         unheard = [("status", name) for name in voters if name not in reports]
         if any(key in self._schedule.asked and key not in self._errors for key in unheard):
@@ -323,19 +360,34 @@ class MeshPoller:
         errors = {name: "its heartbeats have stopped" for name in self._silent if name not in self._members}
         self._tolerated &= self._errors.keys()
         errors |= {key[1]: error for key, error in self._errors.items() if key not in self._tolerated}
-        offline = {*self._offline, *(name for _, name in self._tolerated)} - errors.keys()
         silent = tuple(f"{name or 'the voters'}: {error}" for name, error in errors.items())
         problems = problems_of(self._node, Responses(reports, silent), self._of_leader)
+        # A command lists these nodes in lines of their own.
+        absent = ", ".join(sorted(errors.keys() & voters))
+        fix = f"start {absent}, or check the network" if absent else ""
+        self._publish(
+            [structs.replace(own, fix=fix) if is_voter_outage(own) else own for own in problems], errors
+        )
+
+    def _publish(self, problems: Sequence[Problem], errors: Mapping[str, str]) -> None:
+        inspector = self._node.diagnostics.inspector
+        has_broker = _NO_BROKER not in problems
+        self._outage = next(filter(is_voter_outage, problems), None) if has_broker else _NO_BROKER
+        offline = {*self._offline, *(name for _, name in self._tolerated)} - errors.keys()
+        # Another problem says more about most nodes that do not respond.
+        explained = {"", *inspector.voters, *(own.node for own in problems if own.kind == ProblemKind.SILENT)}
         self.parts["mesh"] = MeshPart(
             name=self._node.admin.context.mesh,
             user=self._node.name,
             administers=inspector.administers,
+            broker_lost_at=None if has_broker else self._broker.heard_at,
             nodes=sorted({*self._members, *self._silent} - offline),
             offline=sorted(offline),
             silent=sorted({*self._silent, *errors} - {""}),
-            voters=voters,
-            groups=groups_of(reports, voters),
-            problems=[problem.line for problem in problems if problem.severity == "error"],
+            voters=inspector.voters,
+            groups=groups_of(self.reports(), inspector.voters),
+            problems=lines_of(problems, "error")
+            + [f"no response from {name}" for name in sorted(errors.keys() - explained)],
             warnings=lines_of(problems, "warning"),
             consequences={problem.line: problem.consequences for problem in problems if problem.consequences},
             troubled=sorted({problem.node for problem in problems if problem.severity == "error"}),

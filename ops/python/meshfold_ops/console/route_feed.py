@@ -5,19 +5,22 @@ The console reads a route like any other node, but only while a page shows it.
 
 import asyncio
 import contextlib
-from collections import Counter, deque
-from collections.abc import AsyncGenerator, Iterable
+from collections import Counter
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import islice
 from typing import Any, Final
 
 from meshfold_core.concurrency.tasks import Subtasks
+from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.registry import Action
+from meshfold_core.model.results import last_updates, result_key
 from meshfold_core.model.route import Route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery
 from meshfold_mesh.route_lookup.routes import LOAD_S, ReadArguments, find_route
 from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
 from meshfold_ops.console.schedule import next_step
@@ -34,6 +37,8 @@ RETAINED_EVENTS: Final = 2000
 RETAINED_BYTES: Final = 4 * 1024 * 1024
 #: Rows of the table of recent events.
 RECENT_MAX: Final = 25
+#: Seconds between queries to a producer that does not respond.
+CONFIRM_S: Final = 3.0
 
 
 class _Values(Record, frozen=True):
@@ -74,6 +79,47 @@ class _StoredValues:
         self.is_loaded.set()
 
 
+class _EarlierValues:
+    """The values of a live route that the console has received before a page was opened.
+
+    They may have changed since. A producer that still runs sends its newer values, but a bridge drops the
+    unchanged ones as duplicates. So they are hidden until their producer responds.
+    """
+
+    def __init__(self, events: Iterable[Event[Any]]) -> None:
+        self._unconfirmed = {event.id: event for event in events}
+
+    def hides(self, event: Event[Any]) -> bool:
+        return event.id in self._unconfirmed
+
+    def without_unconfirmed(self, latest: dict[FullKey, Event[Any]]) -> dict[FullKey, Event[Any]]:
+        if not self._unconfirmed:
+            return latest
+        return {key: event for key, event in latest.items() if not self.hides(event)}
+
+    async def confirm(self, node: Node) -> None:
+        routes = {event.producer: event.route for event in self._unconfirmed.values()}
+        while routes:
+            for peer in (await node.diagnostics.inspector.peers()).by_name.values():
+                if (producer := peer.identity.tag) in routes:
+                    with contextlib.suppress(MeshfoldError):
+                        newest = (await peer.ask(LATEST, LatestQuery(routes[producer].address))).event
+                        del routes[producer]
+                        self._unconfirmed = {
+                            event_id: event
+                            for event_id, event in self._unconfirmed.items()
+                            if newest is None or event.incarnation.hex() != newest.incarnation
+                        }
+            await asyncio.sleep(CONFIRM_S)
+
+
+def _recent_rows(events: Sequence[Event[Any]]) -> list[EventRow]:
+    """Return the newest first. A result that comes twice was recomputed by a rewind."""
+    results = {event.id: (result_key(event), event.key, event.time) for event in events if event.result_id}
+    newest = {result: event_id for event_id, result in results.items()}
+    return rows_of(reversed(events), results.keys() - newest.values())
+
+
 class RouteFeed:
     """Reads routes for pages. Pages that show the same route share its bridge."""
 
@@ -95,12 +141,14 @@ class RouteFeed:
         graph = self._node.bridge.graph
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
-        recent: deque[Event[Any]] = deque(maxlen=RECENT_MAX)
+        recent: list[Event[Any]] = []
+        earlier = _EarlierValues(() if route.is_durable else graph.latest_by_key(route).values())
         stored = _StoredValues()
         shown_batches = 0
         values = _Values(0, [], [], [], 0)
         async with self._reading(route, options) as bridge, Subtasks() as subtasks:
             following = subtasks.start(stored.follow(self._node, route)) if route.has_history else None
+            subtasks.start(earlier.confirm(self._node))
             with graph.stream(route, capacity=POINTS_MAX, overflow="drop_oldest", provisional=True) as stream:
                 while True:
                     require(Action.PAYLOAD_OPEN, route)
@@ -110,13 +158,16 @@ class RouteFeed:
                         await stored.is_loaded.wait()
                         if following.done():
                             following.result()
-                    updates = list(stream.blocking(timeout=0))
-                    events = [event for event in updates if not event.provisional]
-                    recent.extend(events)
-                    latest = stored.events if route.has_history else graph.latest_by_key(route)
+                    events = [event for event in stream.blocking(timeout=0) if not earlier.hides(event)]
+                    latest = earlier.without_unconfirmed(
+                        stored.events if route.has_history else graph.latest_by_key(route)
+                    )
+                    if not recent and not events:
+                        events = list(islice(reversed(latest.values()), RECENT_MAX))[::-1]
+                    recent = list(last_updates([*recent, *events]))[-RECENT_MAX:]
                     # Lists that stay the same object are not sent again.
                     has_changed = (
-                        bool(updates) or len(latest) != values.keys or stored.batches != shown_batches
+                        bool(events) or len(latest) != values.keys or stored.batches != shown_batches
                     )
                     shown_batches = stored.batches
                     values = _Values(
@@ -124,7 +175,7 @@ class RouteFeed:
                         latest=rows_of(islice(reversed(latest.values()), KEYS_MAX))
                         if has_changed
                         else values.latest,
-                        recent=rows_of(reversed(recent)) if events else values.recent,
+                        recent=_recent_rows(recent) if events else values.recent,
                         points=[point_of(event) for event in events[-POINTS_MAX:]],
                         skipped=sum(stream.counters.dropped.values()),
                     )

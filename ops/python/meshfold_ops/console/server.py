@@ -33,7 +33,7 @@ async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], No
     poller = MeshPoller(node, scope.child("poller"))
     host, port = listener.getsockname()[:2]
     prefix = f"http://{f'[{host}]' if ':' in host else host}:{port}/#/login/"
-    api = Api(node, feeds_of(node, poller), logins, lambda: on_link(prefix + logins.token))
+    api = Api(node, feeds_of(node, poller), poller.describe, logins, lambda: on_link(prefix + logins.token))
     async with scope:
         # No grace period: the feeds of the pages never end.
         serve_asgi(scope, api.app, listener, ConnectionGuard(TIMEOUT_S), grace_s=0, headers=list(HEADERS))

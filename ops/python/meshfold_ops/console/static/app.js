@@ -1,8 +1,11 @@
-// The frame of the page. The URL is #/VIEW/SUBJECT.
-import { html, render, useErrorBoundary } from "./vendor/preact.js";
-import { login, useFeed } from "./api.js";
+// The frame of the page. The URL is #/VIEW/SUBJECT?QUERY.
+import { html, render, useEffect, useErrorBoundary } from "./vendor/preact.js";
+import { login, useClock, useFeed } from "./api.js";
+import { prose } from "./format.js";
+import { Fresh, outageOf, secondsSince } from "./freshness.js";
 import { meshOf } from "./model.js";
-import { Head, Icon, badge, problem, prose, waiting } from "./parts.js";
+import { Head, Icon, badge, problem, waiting } from "./parts.js";
+import { reconnect } from "./stream.js";
 import { AccessView } from "./views/access.js";
 import { ConsumerView } from "./views/consumer.js";
 import { ConsumersView } from "./views/consumers.js";
@@ -42,8 +45,11 @@ function View({ view, subject, mesh }) {
 
 function App({ view, subject }) {
   const feed = useFeed("mesh");
+  useClock();
+  // The login link is opened next, in this window or another one.
+  useEffect(() => void (feed.locked && localStorage.setItem("wanted", location.hash)), [feed.locked, visits]);
   if (feed.locked) return html`<main class="locked" tabindex="-1"><${Head} title="This console is locked" about=${prose(LOCKED)} /></main>`;
-  const mesh = feed.data?.mesh && meshOf(feed.data);
+  const mesh = feed.data?.mesh && meshOf(feed.data, secondsSince(feed.at), outageOf(feed));
   const item = (name) => html`
     <a href="#/${name}" aria-current=${name === (PARENTS[view] ?? view) ? "page" : undefined}>
       <${Icon} name=${name} />${name[0].toUpperCase() + name.slice(1)}
@@ -57,23 +63,27 @@ function App({ view, subject }) {
       <span class="who">${mesh && `${mesh.user} in ${mesh.name}${mesh.administers ? "" : ", read-only"}`}</span>
       <button aria-label="Switch between dark and light" onClick=${switchTheme}><${Icon} name="theme" /></button>
     </header>
-    <main tabindex="-1">${mesh ? html`<${View} key=${visits} view=${view} subject=${subject} mesh=${mesh} />` : waiting(feed)}</main>`;
+    <main tabindex="-1">${mesh ? html`<${Fresh} of=${mesh.outage}><${View} key=${visits} view=${view} subject=${subject} mesh=${mesh} /><//>` : waiting(feed)}</main>`;
 }
 
 async function show() {
-  const [, name, ...rest] = location.hash.split("/");
-  let subject = new URLSearchParams(`of=${rest.join("/")}`).get("of");
+  const [, name, ...rest] = location.hash.split("?")[0].split("/");
+  const subject = new URLSearchParams(`of=${rest.join("/")}`).get("of");
   if (name === "login") {
-    history.replaceState(null, "", "#/map");
+    const wanted = localStorage.getItem("wanted");
+    history.replaceState(null, "", /^#\/(?!login)/.test(wanted) ? wanted : "#/map");
     await login(subject);
-    subject = "";
+    localStorage.removeItem("wanted");
+    reconnect();
+    return show();
   }
   const view = Object.hasOwn(VIEWS, name) ? name : "map";
   document.title = `${subject || view} · Meshfold`;
   visits += 1;
-  render(html`<${App} key=${localStorage.getItem("key")} view=${view} subject=${subject} />`, document.getElementById("app"));
+  render(html`<${App} view=${view} subject=${subject} />`, document.getElementById("app"));
 }
 
 root.dataset.theme = localStorage.getItem("theme") ?? "";
+addEventListener("storage", ({ key }) => key === "key" && reconnect());
 addEventListener("hashchange", () => show().then(focusMain));
 show();

@@ -1,4 +1,4 @@
-// A line for each key, over event time.
+// A line for each key over event time, or a band for many keys.
 import { html, useState } from "./vendor/preact.js";
 import { byName, clock, href } from "./format.js";
 import { Card } from "./parts.js";
@@ -6,6 +6,7 @@ import { Card } from "./parts.js";
 const SERIES_MAX = 6;
 /** The last points, whose fields can be chosen. */
 const FIELD_POINTS = 200;
+const COLUMNS_MAX = 100;
 const label = new Intl.NumberFormat("en", { maximumSignificantDigits: 12 });
 
 /** About five round numbers that enclose a range, highest first. */
@@ -17,12 +18,14 @@ function ticks(low, high) {
   return Array.from({ length: last - first + 1 }, (_, place) => (last - place) * step);
 }
 
-/** Each point is [time in ms, key, numbers by field, event id, mark]. A click opens the causes of the nearest one. */
-function Chart({ points, field, isFleet }) {
+/** Each point is [time in ms, key, numbers by field, event id, mark]. A click opens the causes of the nearest one.
+ * With `rounds`, they are the extremes of many keys, each of which occurs about so often. */
+function Chart({ points, field, isFleet, rounds }) {
   const having = points.filter((point) => Object.hasOwn(point[2], field));
   const apart = Map.groupBy(having, (point) => point[1] ?? field);
   // Keys such as the numbers of orders hardly come twice, so that their lines would be dots. Those of a fleet return.
-  const byKey = !isFleet && apart.size > SERIES_MAX && having.length < 2 * apart.size ? new Map([["all keys", having]]) : apart;
+  const isBand = rounds || (!isFleet && apart.size > SERIES_MAX && having.length < 2 * apart.size);
+  const byKey = isBand ? new Map([["range of all keys", having]]) : apart;
   const keys = [...byKey.keys()].sort(byName).slice(0, SERIES_MAX);
   const shown = keys.flatMap((key) => byKey.get(key));
   const [times, values] = [shown.map(([time]) => time), shown.map((point) => Number(point[2][field]))];
@@ -31,6 +34,13 @@ function Chart({ points, field, isFleet }) {
   const x = (time) => ((1000 * (time - begin)) / (end - begin || 1)).toFixed(1);
   const y = (value) => ((100 * (levels[0] - value)) / (levels[0] - levels.at(-1))).toFixed(2);
   const line = (key) => `M${byKey.get(key).map(([time, , numbers]) => `${x(time)},${y(numbers[field])}`).join("L")}h0`;
+  // A column is wide enough for a value of each key that recurs. Otherwise the order of the keys would look like a pattern.
+  const columns = rounds >= 2 ? Math.min(COLUMNS_MAX, Math.ceil(0.7 * rounds)) : COLUMNS_MAX;
+  const column = ([place, within]) => {
+    const heights = within.map((point) => y(point[2][field]));
+    return `M${(1000 * place) / columns},${Math.min(...heights)}h${1000 / columns}V${Math.max(...heights)}h${-1000 / columns}z`;
+  };
+  const band = () => [...Map.groupBy(shown, ([time]) => Math.min(columns - 1, Math.floor((x(time) * columns) / 1000)))].map(column).join("");
   const marks = [...Map.groupBy(shown.filter((point) => point[4]), (point) => point[4])];
   const dots = (marked) => marked.map(([time, , numbers]) => `M${x(time)},${y(numbers[field])}h0`).join("");
   const explain = ({ currentTarget, clientX, clientY }) => {
@@ -44,7 +54,7 @@ function Chart({ points, field, isFleet }) {
       <svg viewBox="0 0 1000 100" preserveAspectRatio="none" role="img" aria-label="${field}, between ${low} and ${high}" style=${{ cursor: "pointer" }} onClick=${explain}>
         <title>Click a point to see its causes</title>
         <path class="grid" d=${levels.map((level) => `M0,${y(level)}H1000`).join("")} />
-        ${keys.map((key, place) => html`<path class="series-${place}" d=${line(key)} />`)}
+        ${isBand ? html`<path class="band series-0" d=${band()} />` : keys.map((key, place) => html`<path class="series-${place}" d=${line(key)} />`)}
         ${marks.map(([mark, marked]) => html`<g class="mark ${mark}"><path d=${dots(marked)} /><path d=${dots(marked)} /></g>`)}
       </svg>
       <div class="times">${[begin, (begin + end) / 2, end].map((time) => html`<span>${clock(time)}</span>`)}</div>
@@ -52,13 +62,18 @@ function Chart({ points, field, isFleet }) {
     <p class="legend">
       ${keys.map((key, place) => html`<span><i class="series-${place}" />${key}</span>`)}
       ${marks.map(([mark]) => html`<span><i class="mark ${mark}" />${mark}</span>`)}
+      ${rounds && html`<span>Select a key or a device to see its line</span>`}
       ${byKey.size > keys.length && html`<span>${byKey.size - keys.length} more keys are not drawn</span>`}
     </p>`;
 }
 
 /** The chart of one field, which the user chooses. Nothing if the values have no numbers. */
-export function ChartCard({ title, points, isFleet, children }) {
-  const [chosen, choose] = useState();
+export function ChartCard({ title, points, isFleet, rounds, first, onChoose, children }) {
+  const [chosen, setChosen] = useState(first);
+  const choose = (name) => {
+    setChosen(name);
+    onChoose?.(name);
+  };
   const fields = [...new Set(points.slice(-FIELD_POINTS).flatMap((point) => Object.keys(point[2])))];
   if (!fields.length) return null;
   const field = fields.includes(chosen) ? chosen : fields[0];
@@ -68,6 +83,6 @@ export function ChartCard({ title, points, isFleet, children }) {
     </select>`;
   return html`
     <${Card} title=${field === "value" ? title : `${title} of ${field}`} aside=${fields.length > 1 && choice}>
-      <${Chart} points=${points} field=${field} isFleet=${isFleet} />${children}
+      <${Chart} points=${points} field=${field} isFleet=${isFleet} rounds=${rounds} />${children}
     <//>`;
 }

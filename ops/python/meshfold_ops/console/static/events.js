@@ -1,7 +1,7 @@
 // A table of events with a column for each field, and the head of the pages of a route.
 import { html } from "./vendor/preact.js";
 import { href, moment, plural } from "./format.js";
-import { Head, Table, Tabs, badge, secrecy } from "./parts.js";
+import { Head, Table, Tabs, badge, resultMarks, secrecy } from "./parts.js";
 
 const COLUMNS_MAX = 24;
 const NUMBER = /^(-?\d+(\.\d+)?(e[-+]?\d+)?|null)$/;
@@ -24,23 +24,24 @@ function fieldColumn(field, events) {
   const isNumber = events.every((event) => NUMBER.test(textOf(event, field) ?? "null"));
   const cell = (event) => {
     const text = textOf(event, field);
-    return text === undefined ? "" : html`<span class="name ${event.provisional ? "provisional" : event.taints.length ? "warn" : ""}">${text}</span>`;
+    return text === undefined ? "" : html`<span class="name ${event.marks.join(" ")}">${text}</span>`;
   };
   return [field, cell, isNumber ? "number" : "field"];
 }
 
-export function EventTable({ events, empty, first }) {
+/** `select` returns the URL that shows only one "device" or "key". */
+export function EventTable({ events, empty, first, select }) {
+  const part = (name) => (event) => (event[name] === null ? "–" : select ? html`<a href=${select(name, event[name])}>${event[name]}</a>` : event[name]);
   const fields = [...new Set(events.flatMap((event) => event.cells.map(([name]) => name)))].slice(0, COLUMNS_MAX);
   const hidden = (event) => event.more_fields + event.cells.filter(([name]) => !fields.includes(name)).length;
   const remarks = (event) => [
-    event.provisional && badge("provisional", "provisional"),
-    event.taints.map((taint) => badge(taint, "warn")),
+    resultMarks(event.marks, event.taints),
     hidden(event) > 0 && badge(plural(hidden(event), "more field")),
   ];
   const columns = [
     ...timeColumns(events),
-    ...(events.some((event) => event.device !== null) ? [["Device", (event) => event.device ?? "–", "field"]] : []),
-    ...(events.some((event) => event.key !== null) ? [["Key", (event) => event.key ?? "–", "field"]] : []),
+    ...(events.some((event) => event.device !== null) ? [["Device", part("device"), "field"]] : []),
+    ...(events.some((event) => event.key !== null) ? [["Key", part("key"), "field"]] : []),
     ...(events.some((event) => event.picture) ? [["Preview", picture, "field"]] : []),
     ...fields.map((field) => fieldColumn(field, events)),
     ["Causes", (event) => html`${remarks(event)} <a href=${href("why", event.id)}>Why?</a>`, "last"],

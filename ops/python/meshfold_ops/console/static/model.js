@@ -97,10 +97,14 @@ function countsOf({ tasks = 0, late = 0, lost = 0, dropped = 0, dead_letters: de
   return { tasks, dead, dropped: Math.max(lost, dropped), late: Math.max(late, Math.min(lost, recent)) };
 }
 
-export function meshOf(parts) {
+/** `seconds` have passed since the console sent these parts. See `outageOf` for `outage`. */
+export function meshOf(parts, seconds, outage) {
   const { mesh } = parts;
-  const nodes = [...mesh.nodes, ...(mesh.offline ?? [])].sort(byName).map((name) => {
-    const flow = parts[`flow/${name}`] ?? NOTHING;
+  const nodes = [...mesh.nodes, ...mesh.offline].sort(byName).map((name) => {
+    const isAway = mesh.silent.includes(name) || mesh.offline.includes(name);
+    // Each part of a node is removed only when its own query has failed.
+    const part = (kind) => (isAway ? undefined : parts[`${kind}/${name}`]);
+    const flow = part("flow") ?? NOTHING;
     const digested = entry(digests, flow, () => digest(name, flow));
     const member = parts.members?.members[name];
     return {
@@ -110,24 +114,27 @@ export function meshOf(parts) {
       rollout: member?.gateway ?? "unassigned",
       rejected: member?.rejected ?? "",
       lastSeen: member?.last_seen_ms,
-      offline: mesh.offline?.includes(name) ?? false,
-      status: parts[`status/${name}`],
+      offline: mesh.offline.includes(name),
+      status: part("status"),
       totals: flow.routes.length ? parts[`totals/${name}`] : undefined,
+      /** The response that its counts are from. It remains when the node stops responding. */
+      counted: parts[`totals/${name}`] && { ...parts[`totals/${name}`], isLast: isAway },
       counts: countsOf(parts[`totals/${name}`], digested),
       outboxes: flow.outboxes ?? [],
-      watched: parts[`watched/${name}`] ?? NOTHING,
-      links: parts[`link/${name}`],
-      shares: (parts[`catalog/${name}`] ?? NOTHING).routes,
-      listed: `catalog/${name}` in parts && `flow/${name}` in parts,
-      schemas: parts[`catalog/${name}`]?.schemas,
+      watched: part("watched") ?? NOTHING,
+      links: part("link"),
+      shares: (part("catalog") ?? NOTHING).routes,
+      listed: Boolean(part("catalog") && part("flow")),
+      schemas: part("catalog")?.schemas,
       silent: mesh.silent.includes(name),
+      isUnknown: Boolean(outage),
       troubled: mesh.troubled.includes(name),
       voter: mesh.voters.includes(name),
       leads: mesh.groups.filter((group) => group.leader === name).map((group) => group.group),
       ...digested,
     };
   });
-  return { ...mesh, nodes, stored: parts.stored?.routes, now: parts.now };
+  return { ...mesh, nodes, stored: parts.stored?.routes, now: parts.now + seconds, outage };
 }
 
 /** All routes, sorted by name. */

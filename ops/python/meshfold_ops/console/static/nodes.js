@@ -6,9 +6,9 @@ import { badge } from "./parts.js";
 const ROLLOUT = { pending: ["update pending", ""], rejected: ["update rejected", "warn"], disabled: ["not opted in", "warn"] };
 
 /** A node that is offline for no longer than its role allows is neither good nor bad. */
-export const toneOf = (node) => (node.silent ? "bad" : node.troubled ? "warn" : node.offline ? "plain" : "good");
+export const toneOf = (node) => (node.isUnknown ? "plain" : node.silent ? "bad" : node.troubled ? "warn" : node.offline ? "plain" : "good");
 export const urgency = (node) => ["good", "plain", "warn", "bad"].indexOf(toneOf(node));
-export const stateOf = (node) => (node.silent ? "no response" : node.troubled ? "has problems" : node.offline ? "offline" : node.status ? "online" : "pending");
+export const stateOf = (node) => (node.isUnknown ? "unknown" : node.silent ? "no response" : node.troubled ? "has problems" : node.offline ? "offline" : node.status ? "online" : "pending");
 export const lastSeenOf = (node) => (node.lastSeen && (node.offline || node.silent) ? `last seen ${ago((Date.now() - node.lastSeen) / 1000)}` : "");
 export const revisionOf = (node) => (node.revision === null ? "" : `revision ${node.revision}`);
 export const rolloutOf = (node) => ROLLOUT[node.rollout]?.[0];
@@ -23,6 +23,7 @@ export function stateBadge(node) {
 
 /** How many nodes are not simply online, the worst first. */
 export function statesOf(nodes) {
+  if (nodes.some((node) => node.isUnknown)) return ["state unknown"];
   const { bad, warn, plain } = Object.groupBy(nodes, toneOf);
   return [[bad, "silent"], [warn, "with problems"], [plain, "offline"]].filter(([same]) => same).map(([same, text]) => `${count(same.length)} ${text}`);
 }

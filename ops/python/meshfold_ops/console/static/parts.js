@@ -1,10 +1,11 @@
 // The elements that all views are made of.
 import { html, useState } from "./vendor/preact.js";
 import { act } from "./api.js";
-import { count, href } from "./format.js";
+import { count, href, prose } from "./format.js";
+import { Fresh } from "./freshness.js";
 
 const PAGE_ROWS = 50;
-const OLD_S = 5;
+const MARK_TONES = { replaced: "bad", provisional: "provisional", tainted: "warn" };
 export const SITE_TONES = { current: "good", lagging: "warn", waiting: "warn", offline: "warn", blocked: "bad", stopped: "bad" };
 export const ICONS = {
   map: "M1.5 6h4v4h-4zM10.5 2h4v4h-4zM10.5 10h4v4h-4zM5.5 8H8m2.5-4H8v8h2.5",
@@ -26,20 +27,14 @@ export const badge = (text, tone = "") => html`<span class="badge ${tone}">${tex
 export const routeLink = (name, view = "route") => html`<a class="name" href=${href(view, name)}>${name}</a>`;
 /** `node` is empty for a consumer with failover. */
 export const consumerLink = (name, node) => html`<a href=${href("consumer", node ? `${name}/${node}` : name)}>${name}</a>`;
-/** A message in which `this` is a command, and so is an end such as ": meshfold status". */
-export const prose = (text) => text.replace(/: (meshfold [^`;]+)$/, ": `$1`").split("`").map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
 export const note = (text) => html`<p class="note">${prose(text)}</p>`;
 export const problem = (text) => html`<p class="problem" role="alert">${prose(text)}</p>`;
 export const waiting = (feed) => (feed.error ? problem(feed.error) : html`<p class="note" aria-busy="true">Querying the mesh…</p>`);
 export const unresponsive = (silent = []) => silent.map((node) => problem(`No response from ${node}`));
 export const secrecy = (kind) => kind && (kind === "none" ? badge("plaintext", "warn") : badge("encrypted", "good"));
 
-/** The age of the oldest of some responses. */
-export function age(mesh, responses) {
-  if (!responses.length) return "–";
-  const seconds = Math.max(...responses.map((response) => mesh.now - response.at));
-  return html`<span class="age ${seconds > OLD_S ? "warn" : ""}" data-seconds=${seconds.toFixed(1)}>${seconds < 1 ? "< 1" : Math.round(seconds)} s</span>`;
-}
+/** The state of a result, as `result_marks.py` has decided it. A tainted one also has the names of its taints. */
+export const resultMarks = (marks = [], taints = []) => marks.map((mark) => badge(mark === "tainted" ? `tainted: ${taints.join(", ")}` : mark, MARK_TONES[mark]));
 
 export function reasons(counts = {}) {
   const nonzero = Object.entries(counts).filter(([, number]) => number);
@@ -49,8 +44,9 @@ export function reasons(counts = {}) {
 export const Head = ({ title, about, children }) => html`
   <header class="head"><div><h1>${title}</h1><p>${about}</p></div>${children}</header>`;
 
-export const Card = ({ title, aside, children }) => html`
-  <section class="card"><header><h2>${title}</h2>${aside && html`<div class="aside">${aside}</div>`}</header>${children}</section>`;
+/** `feed` is the state of the feed that it shows. */
+export const Card = ({ title, aside, feed, children }) => html`
+  <section class="card"><header><h2>${title}</h2>${aside && html`<div class="aside">${aside}</div>`}</header><${Fresh} of=${feed?.data && feed}>${children}<//></section>`;
 
 export const Metrics = ({ items }) => html`
   <dl class="metrics">${items.map(([name, value, tone]) => html`<div><dt>${name}</dt><dd class=${tone || ""}>${value}</dd></div>`)}</dl>`;

@@ -1,8 +1,8 @@
 // Grants, and the actions that were denied for lack of one.
 import { html } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
-import { byName, duration } from "../format.js";
-import { Action, Card, Head, Table, badge, prose, unresponsive, useFilter, waiting } from "../parts.js";
+import { byName, duration, prose } from "../format.js";
+import { Action, Card, Head, Table, badge, unresponsive, useFilter, waiting } from "../parts.js";
 
 function validity(grant) {
   if (grant.revoked) return badge("revoked", "bad");
@@ -46,11 +46,11 @@ export function AccessView({ mesh, subject }) {
   const columns = mesh.administers ? [...GRANTS, ["Change", revoke]] : GRANTS;
   return html`
     <${Head} title="Access" about="The permissions of each node, when they expire, and recently denied actions.">${field}<//>
-    <${Card} title="Denied actions">
+    <${Card} title="Denied actions" feed=${denials}>
       ${denials.data ? html`<${Table} columns=${DENIED} rows=${denied} empty=${"No running node reports a denied action. See also `meshfold node audit --denied`."} />` : waiting(denials)}
       ${unresponsive(denials.data?.silent)}
     <//>
-    <${Card} title="Grants">
+    <${Card} title="Grants" feed=${grants}>
       ${granted ? html`<${Table} columns=${columns} rows=${granted} id=${(grant) => grant.id} empty="No grant that you may see matches." />` : waiting(grants)}
     <//>`;
 }

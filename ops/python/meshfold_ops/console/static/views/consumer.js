@@ -2,9 +2,10 @@
 import { html } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
 import { byName, clock, count, href, plural, sum } from "../format.js";
+import { Fresh } from "../freshness.js";
 import { Card, Head, Metrics, Table, badge, note, reasons, routeLink, waiting } from "../parts.js";
 import { Stages } from "../stages.js";
-import { hostsOf, lagOf, taskState, traitsOf } from "./consumers.js";
+import { deadOf, hostsOf, lagOf, taskState, traitsOf } from "./consumers.js";
 import { Letters } from "./problems.js";
 
 const FIRST_ROWS = 8;
@@ -28,7 +29,7 @@ const TASKS = [
   ["Node", (task) => hostLink(task.node)],
   ["State", taskState],
   ["Lag", lagOf, "number"],
-  ["Dead letters", (task) => count(task.dead), "number"],
+  ["Dead letters", (task) => deadOf(task, count(task.dead)), "number"],
 ];
 
 function metricsOf({ consumer, watermark_ms: watermark }) {
@@ -40,7 +41,7 @@ function metricsOf({ consumer, watermark_ms: watermark }) {
     ["Read", counted("read")],
     ...(kind === "pipeline" ? [["Published", counted("published")], ["Watermark", watermark === null ? "–" : clock(watermark)]] : []),
     [html`Dropped ${drops > 0 && reasons(dropped)}`, dropped ? count(drops) : "–", drops && "warn"],
-    ["Dead letters", count(dead), dead && "warn"],
+    ["Dead letters", deadOf(consumer, count(dead)), dead && "warn"],
   ];
 }
 
@@ -67,7 +68,7 @@ export function ConsumerView({ mesh, subject }) {
   const about = html`
     ${taskState(consumer)}${consumer.pending && badge(`${consumer.pending} pending`, "warn")}${traitsOf(consumer)}
     ${" on "}${hostsOf(consumer).map((name, place) => [place > 0 && ", ", hostLink(name)])}`;
-  return html`
+  return html`<${Fresh} of=${feed}>
     <${Head} title=${consumer.name} about=${about} />
     <${Metrics} items=${metricsOf(feed.data)} />
     <${Rewind} ...${feed.data} />
@@ -80,5 +81,5 @@ export function ConsumerView({ mesh, subject }) {
       <//>`}
     ${gaps ? html`<${Gaps} ...${gaps} />` : html`<${Card} title="Gaps">${note(missing)}<//>`}
     ${letters.dead > 0 && html`<${Letters} held=${letters} mayChange=${mesh.administers} title=${plural(letters.dead, "dead letter")} />`}
-    ${consumer.tasks.length > 1 && html`<${Card} title="Partitions"><${Table} columns=${TASKS} rows=${consumer.tasks} first=${FIRST_ROWS} /><//>`}`;
+    ${consumer.tasks.length > 1 && html`<${Card} title="Partitions"><${Table} columns=${TASKS} rows=${consumer.tasks} first=${FIRST_ROWS} /><//>`}<//>`;
 }

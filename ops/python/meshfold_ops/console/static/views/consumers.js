@@ -2,6 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
 import { clip, count, href, plural } from "../format.js";
+import { stale } from "../freshness.js";
 import { revisionOf, rolloutBadge, stateBadge } from "../nodes.js";
 import { Card, Head, Table, badge, consumerLink, note, problem, reasons, waiting } from "../parts.js";
 import { Stages } from "../stages.js";
@@ -9,6 +10,8 @@ import { Stages } from "../stages.js";
 const TONES = { running: "good", rewinding: "provisional", retrying: "warn", stopped: "bad", unreachable: "bad" };
 export const taskState = ({ state }) => badge(state, TONES[state]);
 export const lagOf = ({ lag }) => (lag === null ? "unknown" : count(lag));
+/** The voters know the dead letters of a task that does not respond only as of its last checkpoint. */
+export const deadOf = ({ state }, shown) => (state === "unreachable" ? stale(shown, "its node does not respond") : shown);
 export const hostsOf = ({ tasks }) => [...new Set(tasks.map((task) => task.node))];
 export const traitsOf = ({ kind, node, tasks }) => [kind, !node && "failover", tasks.length > 1 && plural(tasks.length, "partition")].filter(Boolean).map((text) => badge(text));
 const COLUMNS = [
@@ -18,14 +21,14 @@ const COLUMNS = [
   ["Reads", (row) => html`<span class="name">${clip(row.routes.join(", "), 40)}</span>`],
   ["Lag", lagOf, "number"],
   ["Dropped", (row) => (row.dropped ? reasons(row.dropped) : "–"), "number"],
-  ["Dead letters", (row) => (row.dead ? badge(count(row.dead), "warn") : "0"), "number"],
+  ["Dead letters", (row) => deadOf(row, row.dead ? badge(count(row.dead), "warn") : "0"), "number"],
 ];
 
 function Consumers({ node }) {
   const feed = useFeed("consumers", node);
   const rows = feed.data?.consumers;
   return html`
-    <${Card} title=${rows ? plural(rows.length, "consumer") : "Consumers"}>
+    <${Card} title=${rows ? plural(rows.length, "consumer") : "Consumers"} feed=${feed}>
       ${rows ? html`<${Table} columns=${COLUMNS} rows=${rows} id=${(row) => `${row.name}/${row.node}`} empty="There is no consumer that you may see." />` : waiting(feed)}
     <//>`;
 }
@@ -35,7 +38,7 @@ function Running({ mesh, node }) {
   if (!feed.data) return html`<${Card} title=${node}>${waiting(feed)}<//>`;
   const { gateway, drawing } = feed.data;
   const title = gateway ? `Gateway ${gateway} on ${node}` : `In memory on ${node}`;
-  return Object.keys(drawing.boxes).length > 0 && html`<${Card} title=${title}><${Stages} label=${title} drawing=${drawing} mesh=${mesh} /><//>`;
+  return Object.keys(drawing.boxes).length > 0 && html`<${Card} title=${title} feed=${feed}><${Stages} label=${title} drawing=${drawing} mesh=${mesh} /><//>`;
 }
 
 export function ConsumersView({ mesh, subject }) {

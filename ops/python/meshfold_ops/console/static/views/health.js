@@ -3,8 +3,9 @@ import { html } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { fleetsOfNodes } from "../fleets.js";
 import { ago, count, duration, size } from "../format.js";
+import { age } from "../freshness.js";
 import { nodeLink, rolloutBadge, stateBadge, urgency } from "../nodes.js";
-import { Action, Card, Head, Table, age, badge, reasons, routeLink, useFilter } from "../parts.js";
+import { Action, Card, Head, Table, badge, reasons, routeLink, useFilter } from "../parts.js";
 
 const offset = (ms) => (ms ? `${duration(Math.abs(ms))} ${ms > 0 ? "ahead" : "behind"}` : "in sync");
 const disk = ({ free, total }) => html`<meter value=${total - free} max=${total} aria-label="Used space" /> ${size(free)} free`;
@@ -42,7 +43,7 @@ const CONNECTORS = [
 ];
 
 export function HealthView({ mesh, subject }) {
-  useWatch(() => ["health"]);
+  useWatch(["health"]);
   const [field, fits] = useFilter("health", subject, "Filter by node, role or machine");
   const fleets = fleetsOfNodes(mesh.nodes);
   const nodes = mesh.nodes.filter((node) => fits(node.name, node.roles, node.status?.host, fleets.get(node.name)?.title)).sort((a, b) => urgency(b) - urgency(a));

@@ -1,12 +1,13 @@
 // Machines, their nodes, and the routes between them.
-import { html, useMemo, useRef, useState } from "../vendor/preact.js";
+import { html, useMemo, useState } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { Diagram } from "../diagram.js";
 import { fleetsOfNodes, fleetsOfSites } from "../fleets.js";
 import { byName, count, href, plural, rate, short, sum } from "../format.js";
+import { age, figure, unknown } from "../freshness.js";
 import { backlog, backlogTone, fleetLinksOf, linksOf, useRoutes, waitingOf } from "../model.js";
 import { lastSeenOf, revisionOf, revisionsOf, rolloutOf, stateOf, statesOf, toneOf } from "../nodes.js";
-import { Card, Metrics, Head, Icon, SITE_TONES, age } from "../parts.js";
+import { Card, Metrics, Head, Icon, SITE_TONES } from "../parts.js";
 
 const width = (hz) => Math.min(9, 1 + 1.8 * Math.log10(1 + hz)).toFixed(1);
 const [REVISIONS_MAX, FLEET_WIDTH] = [3, 200];
@@ -22,7 +23,10 @@ const countOf = (nodes, field) => sum(nodes, (node) => node.counts[field]);
 /** The rows of a box about the events that its nodes have not processed. */
 function lossesOf(nodes) {
   const [late, dropped, dead] = ["late", "dropped", "dead"].map((field) => countOf(nodes, field));
-  return [["late", late], ["other drops", dropped - late], ["dead letters", dead]].filter(([, number]) => number > 0).map(([name, number]) => [name, short(number), "warn"]);
+  const isStale = nodes.some((node) => node.counted?.isLast && node.counts.dropped + node.counts.dead > 0);
+  return [["late", late], ["other drops", dropped - late], ["dead letters", dead]]
+    .filter(([, number]) => number > 0)
+    .map(([name, number]) => [isStale ? `${name} (stale)` : name, short(number), "warn"]);
 }
 
 function pageOf(node) {
@@ -145,10 +149,9 @@ function drawingOf(mesh, routes, fleets) {
 
 export function MapView({ mesh }) {
   const routes = useRoutes(mesh);
-  const watched = useRef();
   // The totals of a node have nothing for these routes.
-  watched.current = routes.filter((route) => route.matches && route.readings.some((reading) => !reading.producers.length));
-  useWatch(() => ["map", ...watched.current.map((route) => route.name)]);
+  const watched = routes.filter((route) => route.matches && route.readings.some((reading) => !reading.producers.length));
+  useWatch(["map", ...watched.map((route) => route.name)]);
   const fleets = fleetsOfNodes(mesh.nodes);
   const offline = mesh.nodes.filter((node) => node.offline).length;
   const totals = mesh.nodes.map((node) => node.totals).filter(Boolean);
@@ -156,16 +159,29 @@ export function MapView({ mesh }) {
   const shares = mesh.nodes.map((node) => node.shares);
   const shared = useMemo(() => new Set(mesh.nodes.flatMap(sharedBy).map((row) => row.route)).size, shares);
   const [dropped, late, dead] = ["dropped", "late", "dead"].map((field) => countOf(mesh.nodes, field));
+  const names = (nodes) => nodes.map((node) => node.name);
+  // A node that is offline as its role allows matters only if it had something to count.
+  const present = mesh.nodes.filter((node) => !node.offline);
+  const answers = present.filter((node) => !node.silent && node.counted).map((node) => node.counted);
+  const unread = names(present.filter((node) => !node.listed && node.counted?.routes !== 0));
+  const flowing = (text) => figure(mesh, totals.length ? totals : answers, text, unread);
+  const counted = (field, text) => figure(
+    mesh,
+    mesh.nodes.filter((node) => node.counted && (!node.offline || node.counts[field])).map((node) => node.counted),
+    text,
+    names(present.filter((node) => !node.counted)),
+  );
   const linked = (number) => (number ? html`<a href="#/consumers">${count(number)}</a>` : "0");
+  const responding = `${mesh.nodes.length - mesh.silent.length - offline} of ${mesh.nodes.length}`;
   const metrics = [
-    ["Nodes responding", `${mesh.nodes.length - mesh.silent.length - offline} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
-    ["Shared routes", count(shared)],
-    ["Events delivered", rate(total("rate_hz"))],
-    ["Lag", backlog(totals.map(waitingOf))],
-    ["Dropped events", count(dropped) + (total("unknown_tail") ? " + ?" : ""), dropped && "warn"],
-    ["Of those, late", linked(late), late && "warn"],
-    ["Dead letters", linked(dead), dead && "warn"],
-    ["Unexplained", count(total("unexplained")), total("unexplained") && "bad"],
+    ["Nodes responding", mesh.outage ? unknown(mesh.outage.error) : responding, mesh.silent.length && "bad"],
+    ["Shared routes", figure(mesh, answers, count(shared), names(present.filter((node) => !node.listed && node.counted?.shared !== 0)))],
+    ["Events delivered", flowing(rate(total("rate_hz")))],
+    ["Lag", figure(mesh, totals, backlog(totals.map(waitingOf)), unread)],
+    ["Dropped events", counted("dropped", count(dropped) + (total("unknown_tail") ? " + ?" : "")), dropped && "warn"],
+    ["Of those, late", counted("late", linked(late)), late && "warn"],
+    ["Dead letters", counted("dead", linked(dead)), dead && "warn"],
+    ["Unexplained", flowing(count(total("unexplained"))), total("unexplained") && "bad"],
   ];
   return html`
     <${Head} title="Map" about="The flow of events between nodes. Select a node to see its consumers, or a line to see its routes.">

@@ -1,8 +1,9 @@
 // What is wrong: the problems of `meshfold status`, exceptions with their tracebacks, dead letters, and lost events.
 import { html, useState } from "../vendor/preact.js";
 import { useFeed, useWatch } from "../api.js";
-import { ago, byName, clip, clock, count, href, plural, sum } from "../format.js";
-import { Action, Card, Head, Table, badge, consumerLink, note, problem, prose, reasons, routeLink, waiting } from "../parts.js";
+import { ago, byName, clip, clock, count, href, plural, prose, sum } from "../format.js";
+import { Fresh } from "../freshness.js";
+import { Action, Card, Head, Table, badge, consumerLink, note, problem, reasons, routeLink, waiting } from "../parts.js";
 
 const FIRST_ROWS = 8;
 const WITHHELD = "An exception can contain any value, so viewing it requires permission to read all routes, or to administer the mesh.";
@@ -52,17 +53,18 @@ function Exceptions({ mesh }) {
   const { unasked, ...parts } = feed.data;
   const responses = Object.entries(parts).map(([name, response]) => [name.replace("node/", ""), response]);
   const withheld = responses.filter(([, response]) => response.withheld).map(([node]) => node);
+  const failed = Map.groupBy(responses.filter(([, response]) => response.error), ([, response]) => response.error);
   const kinds = kindsOf(responses, mesh.now);
   return html`
-    <${Card} title="Exceptions" aside=${unasked > 0 ? `Querying ${plural(unasked, "more node")}…` : "Since each node was started"}>
+    <${Card} title="Exceptions" feed=${feed} aside=${unasked > 0 ? `Querying ${plural(unasked, "more node")}…` : "Since each node was started"}>
       ${(kinds.length > 0 || !responses.length) && html`<${Table} columns=${EXCEPTIONS} rows=${kinds} id=${(kind) => kind.id} first=${FIRST_ROWS} empty="No node reports an exception." />`}
       ${withheld.length > 0 && note(`The exceptions of ${nodesOf(withheld)} are hidden. ${WITHHELD}`)}
-      ${responses.filter(([, response]) => response.error).map(([node, response]) => problem(`No response from ${node}: ${response.error}`))}
+      ${[...failed].map(([error, same]) => problem(`The exceptions of ${nodesOf(same.map(([node]) => node))} are unknown: ${error}`))}
     <//>`;
 }
 
 function Value({ subject }) {
-  const feed = useFeed("letter", subject, { once: true });
+  const feed = useFeed("letter", subject, { isLast: () => true });
   if (!feed.data) return waiting(feed);
   const [letter] = feed.data.letters;
   return letter?.value ? html`<pre tabindex="0">${`${letter.value}\n\nEvent ${letter.event}`}</pre>` : note(letter ? "Its value cannot be shown." : "It is no longer a dead letter.");
@@ -103,21 +105,21 @@ export function Letters({ held: { holder, dead, letters, error }, mayChange, tit
 
 function DeadLetters({ mesh }) {
   const feed = useFeed("letters");
-  if (!feed.data?.holders.length) return html`<${Card} title="Dead letters">${feed.data ? note("No consumer has dead letters.") : waiting(feed)}<//>`;
-  return html`
+  if (!feed.data?.holders.length) return html`<${Card} title="Dead letters" feed=${feed}>${feed.data ? note("No consumer has dead letters.") : waiting(feed)}<//>`;
+  return html`<${Fresh} of=${feed}>
     ${feed.data.holders.map((held) => html`<${Letters} key=${JSON.stringify(held.holder)} held=${held} mayChange=${mesh.administers} />`)}
-    ${feed.data.more > 0 && note(`${count(feed.data.more)} more tasks have dead letters. See \`meshfold consumer ls\`.`)}`;
+    ${feed.data.more > 0 && note(`${count(feed.data.more)} more tasks have dead letters. See \`meshfold consumer ls\`.`)}<//>`;
 }
 
 export function ProblemsView({ mesh }) {
-  useWatch(() => ["health"]);
+  useWatch(["health"]);
   const lines = [...mesh.problems.map((line) => ["error", line, mesh.consequences[line]]), ...mesh.warnings.map((line) => ["warning", line, mesh.consequences[line]])];
   const losing = mesh.nodes.flatMap((node) => node.losing).sort((a, b) => b.lost - a.lost);
   return html`
     <${Head} title="Problems" about="What needs attention, why, and what to do about it." />
-    <${Card} title="Open problems">
+    <div class="fresh" data-state=${mesh.outage?.isConsoleLost ? undefined : "current"}><${Card} title="Open problems">
       <${Table} columns=${PROBLEMS} rows=${lines} first=${FIRST_ROWS} empty=${"No node reports a problem. `meshfold status --checks` also checks the broker and the keys."} />
-    <//>
+    <//></div>
     <${Exceptions} mesh=${mesh} />
     <${DeadLetters} mesh=${mesh} />
     ${losing.length > 0 && html`<${Card} title="Lost events" aside="Since each reader was started"><${Table} columns=${LOSSES} rows=${losing} first=${FIRST_ROWS} /><//>`}`;

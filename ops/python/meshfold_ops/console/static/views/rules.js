@@ -2,6 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
 import { date, href } from "../format.js";
+import { Fresh } from "../freshness.js";
 import { Card, Head, badge, note, waiting } from "../parts.js";
 
 const DIFF_CLASSES = { "+": "added", "-": "removed", "@": "plain" };
@@ -37,5 +38,5 @@ export function RulesView({ subject }) {
   const feed = useFeed("rules");
   return html`
     <${Head} title="Rules" about="The current rules and their revision history." />
-    ${feed.data ? html`<${Revisions} revisions=${feed.data.revisions} wanted=${subject} />` : html`<${Card} title="Revisions">${waiting(feed)}<//>`}`;
+    ${feed.data ? html`<${Fresh} of=${feed}><${Revisions} revisions=${feed.data.revisions} wanted=${subject} /><//>` : html`<${Card} title="Revisions">${waiting(feed)}<//>`}`;
 }

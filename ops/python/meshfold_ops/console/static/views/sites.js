@@ -32,7 +32,7 @@ function Link({ runner, site }) {
   const link = feed.data;
   if (!link) return html`<${Card} title="The link to ${site}">${waiting(feed)}<//>`;
   return html`
-    <${Card} title="The link to ${site}" aside=${html`Its fingerprint <code>${link.fingerprint}</code>`}>
+    <${Card} title="The link to ${site}" feed=${feed} aside=${html`Its fingerprint <code>${link.fingerprint}</code>`}>
       ${Object.entries(link.problems).map(([subject, text]) => problem(`${subject}: ${text}`))}
       ${Object.entries(link.their_problems).map(([subject, text]) => problem(`At ${site}, ${subject}: ${text}`))}
       ${link.sender_lagging && problem(`${site} reports a backlog that does not arrive in time`)}
@@ -54,7 +54,7 @@ export function SitesView({ subject }) {
   const chosen = subject || (sites.length === 1 && sites[0].site);
   return html`
     ${head}
-    <${Card} title="Other sites" aside=${html`This site's fingerprint <code>${fingerprint}</code>`}>
+    <${Card} title="Other sites" feed=${feed} aside=${html`This site's fingerprint <code>${fingerprint}</code>`}>
       ${sites.length > 0 && !runner && problem("No node runs the links. Start one: meshfold link run")}
       <${Table} columns=${SITES} rows=${sites} id=${(site) => site.site} first=${FIRST_ROWS} empty=${"There are no other sites. Invite one with `meshfold link invite`."} />
       ${sites.length > 1 && !chosen && note("Choose a site to see its routes.")}

@@ -1,17 +1,19 @@
 // The causes of an event as a tree, and its trace.
 import { html, useState } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
-import { duration, href, moment, plural } from "../format.js";
-import { Card, Head, Table, badge, note, routeLink, unresponsive, waiting } from "../parts.js";
+import { duration, href, moment, plural, prose } from "../format.js";
+import { Card, Head, Table, badge, note, resultMarks, routeLink, unresponsive, waiting } from "../parts.js";
 
 const CAUSES_OPEN = 4;
+const FIRST_ROWS = 8;
 const PAGE_CAUSES = 64;
 const MISSING = { expired: "expired", denied: "not permitted", no_key: "no key", not_stored: "not in the store" };
 const NOT_RETAINED = "An event of a route without `retention` is known only while it is retained in memory: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`. They are lost when the producer restarts or fails over.";
 const NO_SPANS = "No node has spans of this event. Nodes record them if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, and keep only recent samples.";
 const complete = (event) => (event.known || event.missing) && event.causes.every(complete);
 
-function cause(event) {
+function cause(event, marks) {
+  const below = (events) => events.map((other) => cause(other, marks));
   const rest = event.causes.slice(CAUSES_OPEN);
   return html`
     <li>
@@ -23,17 +25,30 @@ function cause(event) {
         ${event.node && badge(event.task ? `${event.task}, now on ${event.node}` : event.node, "good")}
         ${event.reported_by && badge(`reported by ${event.reported_by}`, "warn")}
         ${event.operator && html`<span>by ${event.operator}</span>`}
-        ${event.taints?.map((taint) => badge(taint))}
+        ${resultMarks(marks[event.event], event.taints)}
         ${!event.known && (event.silent?.length ? badge("no response", "bad") : badge(MISSING[event.missing] ?? "causes unknown", "warn"))}
         ${event.truncated && badge(`${event.causes.length} of ${event.parents ?? "its"} causes`, "warn")}
         <a class="when" href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
       </div>
       <ul>
-        ${event.causes.slice(0, CAUSES_OPEN).map(cause)}
-        ${rest.length > 0 && html`<li><details><summary>${plural(rest.length, "more cause")}</summary><ul>${rest.map(cause)}</ul></details></li>`}
+        ${below(event.causes.slice(0, CAUSES_OPEN))}
+        ${rest.length > 0 && html`<li><details><summary>${plural(rest.length, "more cause")}</summary><ul>${below(rest)}</ul></details></li>`}
       </ul>
     </li>`;
 }
+
+const LACKING = [
+  ["Time", (event) => moment(event.time / 1e6), "time"],
+  ["Route", (event) => routeLink(event.route)],
+  ["Key", (event) => [event.device, event.key].filter((part) => part !== null).join(" / ") || "–", "field"],
+  ["Value", (event) => html`<span class="name">${event.value}</span>`, "wide"],
+  ["Causes", (event) => html`<a href=${href("why", event.event)}>Why?</a>`, "last"],
+];
+
+const remark = ([[text, events], omitted]) => html`
+  <p class="note">${prose(text.replace(/^(it|in|input|not) /, (word) => word[0].toUpperCase() + word.slice(1)))}</p>
+  ${events.length > 0 && html`<${Table} columns=${LACKING} rows=${events} first=${FIRST_ROWS} />`}
+  ${omitted > 0 && note(`And ${plural(omitted, "more event")}, which \`meshfold why --expand\` lists.`)}`;
 
 function Trace({ spans, silent }) {
   const begin = Math.min(...spans.map((span) => span.start_ns));
@@ -50,14 +65,15 @@ function Trace({ spans, silent }) {
 
 function Causes({ event }) {
   const [offset, setOffset] = useState(0);
-  const feed = useFeed("why", offset ? `${event} ${offset}` : event);
+  const feed = useFeed("why", offset ? `${event} ${offset}` : event, { isLast: (data) => data.trace });
   if (!feed.data) return waiting(feed);
-  const { tree, trace } = feed.data;
+  const { tree, marks, remarks, trace } = feed.data;
   const pages = tree.stored && tree.truncated && html`
     <button disabled=${!offset} onClick=${() => setOffset(offset - PAGE_CAUSES)}>Previous causes</button>
     <button disabled=${tree.causes.length < PAGE_CAUSES || offset + PAGE_CAUSES >= tree.parents} onClick=${() => setOffset(offset + PAGE_CAUSES)}>Next causes</button>`;
   return html`
-    <${Card} title="Causes" aside=${pages}><ul class="tree">${cause(tree)}</ul>${!complete(tree) && note(NOT_RETAINED)}${unresponsive(tree.silent)}<//>
+    <${Card} title="Causes" aside=${pages}><ul class="tree">${cause(tree, marks)}</ul>${!complete(tree) && note(NOT_RETAINED)}${unresponsive(tree.silent)}<//>
+    ${remarks?.length > 0 && html`<${Card} title="What it lacks">${remarks.map(remark)}<//>`}
     <${Card} title="Trace" aside=${trace?.trace_id && html`<code>${trace.trace_id}</code>`}>${trace ? html`<${Trace} ...${trace} />` : waiting(feed)}<//>`;
 }
 
