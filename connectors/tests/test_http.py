@@ -45,6 +45,7 @@ class Meter(HttpServer):
     def __init__(self, *, has_log: bool) -> None:
         super().__init__()
         self._has_log = has_log
+        self.is_polled = not has_log
         self._values: list[object] = [] if has_log else [0]
         self._costly: list[Answer] = []
         self.answer = self._answer
@@ -92,6 +93,7 @@ class Collector(HttpServer):
     def __init__(self, form: Any) -> None:
         super().__init__()
         self._format = form
+        self._values_max = 1000
         self.is_exactly_once = form == "single"
         self._by_key: dict[str, list[float]] = {}
         self.answer = self._answer
@@ -99,10 +101,15 @@ class Collector(HttpServer):
     def _answer(self, request: Request) -> Answer:
         document = json.loads(request.body)
         values = document if isinstance(document, list) else [document]
+        if len(values) > self._values_max:
+            return 413, b"", {}
         if min(values) < 0:
             return 422, {"error": "negative"}, {}
         assert self._by_key.setdefault(request.headers["Idempotency-Key"], values) == values
         return 201, b"", {}
+
+    def use_smallest_limits(self) -> None:
+        self._values_max = 7
 
     def connector(self) -> Callable[[], Sink]:
         return partial(HttpSink, self.url, format=self._format)

@@ -54,6 +54,13 @@ class InfluxDb(Server):
             return True
         return False
 
+    def use_smallest_limits(self) -> None:
+        self.options["env"]["INFLUXDB_HTTP_MAX_BODY_SIZE"] = "500"
+
+    async def recreate(self) -> None:
+        await self.query("DROP DATABASE plant")
+        await self.query("CREATE DATABASE plant")
+
     def connector(self) -> Callable[[], Sink]:
         return partial(Influx, f"{self.url}/write?db=plant", measurement="numbers")
 

@@ -39,6 +39,9 @@ class _Pipe(EventIO):
     def grab(self) -> None:
         pass
 
+    def active_keys(self) -> list[int]:
+        return []
+
     def close(self) -> None:
         os.close(self.fd)
 
@@ -164,3 +167,11 @@ async def test_a_line_that_may_lack_keys_is_refused(peer: Scanner) -> None:
         ("good", b"7"),
     ]
     assert "kernel has dropped" in readings.missing
+
+
+async def test_a_key_that_was_released_during_an_overflow_goes_up(peer: Scanner) -> None:
+    await peer.start()
+    async with opened(source := PipedInput(peer.path)):
+        peer.write((ecodes.EV_KEY, ecodes.KEY_A, 1), (ecodes.EV_SYN, ecodes.SYN_DROPPED, 0))
+        items = await read_until(source, lambda items: len(items) == 2)
+    assert [(item.key, item.value) for item in items] == [("KEY_A", 1), ("KEY_A", 0)]

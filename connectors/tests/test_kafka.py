@@ -27,7 +27,7 @@ from connectors.tests.support.origins import check_slower_origin
 from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import KafkaSink, KafkaSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
-from meshfold_connectors.conformance.harness import NUMBERS, Harness
+from meshfold_connectors.conformance.harness import NUMBERS, Harness, until
 
 pytestmark = pytest.mark.peers
 
@@ -91,6 +91,14 @@ class Kafka(Server):
         except KafkaException:
             return False
         return any(partition.leader == 1 for partition in listed.topics["numbers"].partitions.values())
+
+    def use_smallest_limits(self) -> None:
+        self.settings["message.max.bytes"] = 3000
+
+    async def recreate(self) -> None:
+        admin = AdminClient(self.client)
+        await asyncio.wrap_future(admin.delete_topics(["numbers"])["numbers"])
+        await until(self.answers)
 
     async def produce(self, payloads: Sequence[bytes]) -> None:
         producer = Producer(self.client | {"enable.idempotence": True})

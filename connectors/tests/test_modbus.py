@@ -31,6 +31,8 @@ LIMIT = {"key": "limit", "holding": 10, "type": "int16", "scale": 0.5, "writable
 
 
 class Press(ModbusDevice):
+    is_polled = True
+
     def connector(self) -> Callable[[], Source]:
         other = LOAD | {"key": "other", "holding": 2}
         return partial(Modbus, self.url, tags=[other, LOAD | {"holding": 4}], every="50ms", timeout="2s")

@@ -76,6 +76,10 @@ class Retaining(Mosquitto):
         self.keep_through_kills()
         return partial(MqttSink, self.url, topic="out/{key}", retain=True)
 
+    def deny(self, key: str) -> None:
+        (self.folder / "acl").write_text(f"topic deny out/{key}\ntopic readwrite #\n")
+        self.add_settings("acl_file acl")
+
     def kill(self) -> None:
         """Mosquitto acknowledges before it saves, so SIGKILL would lose messages that no sink can know of."""
         self.terminate()

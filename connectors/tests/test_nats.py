@@ -38,6 +38,17 @@ class Nats(Server):
         self.command = [str(find_server()), "-a", "127.0.0.1", "-p", str(self.port), "-c", "conf"]
         self.url = f"nats://127.0.0.1:{self.port}"
 
+    def add_settings(self, text: str) -> None:
+        with (self.folder / "conf").open("a") as settings:
+            settings.write(f"{text}\n")
+
+    def use_smallest_limits(self) -> None:
+        self.add_settings("max_payload: 2048\nmax_control_line: 512")
+
+    def deny(self, key: str) -> None:
+        user = f'{{ user: a, password: b, permissions: {{ publish: {{ deny: ["line.{key}"] }} }} }}'
+        self.add_settings(f"authorization {{ users: [{user}] }}\nno_auth_user: a")
+
     @contextlib.asynccontextmanager
     async def client(self) -> AsyncGenerator[Client]:
         client = await nats.connect(self.url)
@@ -76,6 +87,11 @@ class WithStream(Nats):
     async def start(self) -> None:
         await super().start()
         async with self.client() as client:
+            await client.jetstream().add_stream(name="LINE", subjects=["line.>"])
+
+    async def recreate(self) -> None:
+        async with self.client() as client:
+            await client.jetstream().delete_stream("LINE")
             await client.jetstream().add_stream(name="LINE", subjects=["line.>"])
 
 
@@ -150,9 +166,7 @@ async def test_two_sinks_of_one_route_both_reach_a_stream(stored: Stored) -> Non
 async def test_a_subject_that_is_denied_or_not_stored_rejects_only_its_events(
     server: Nats, stream: str | None
 ) -> None:
-    user = '{ user: a, password: b, permissions: { publish: { deny: ["line.Denied"] } } }'
-    with (server.folder / "conf").open("a") as settings:
-        settings.write(f"authorization {{ users: [{user}] }}\nno_auth_user: a\n")
+    server.deny("Denied")
     await server.start()
     async with server.client() as client:
         await client.jetstream().add_stream(name="LINE", subjects=["line.denied", "line.Denied", "line.a"])
@@ -248,9 +262,7 @@ async def test_a_stream_that_was_made_anew_is_a_gap(stored: Stored) -> None:
     await stored.send([1])
     async with opened(source := stored.connector()()):
         offset = (await source.read()).offset
-    async with stored.client() as client:
-        await client.jetstream().delete_stream("LINE")
-        await client.jetstream().add_stream(name="LINE", subjects=["line.>"])
+    await stored.recreate()
     await stored.send([3, 4])
     async with opened(source, offset=offset):
         assert "read from its start" in (await source.read()).missing

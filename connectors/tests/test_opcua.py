@@ -35,11 +35,14 @@ class Machine(Server):
         ]
         self.url = f"opc.tcp://127.0.0.1:{self.port}"
         self._commands, self._input = socket.socketpair()
-        self.options = {"stdin": self._input, "env": os.environ | {"HOME": str(folder)}}
+        self.options |= {"stdin": self._input, "env": os.environ | {"HOME": str(folder)}}
 
     def __del__(self) -> None:
         self._commands.close()
         self._input.close()
+
+    def use_smallest_limits(self) -> None:
+        self.options["env"]["NODES_PER_CALL"] = "1"
 
     def tell(self, **command: object) -> None:
         self._commands.sendall(json.dumps(command).encode() + b"\n")

@@ -42,6 +42,9 @@ class Table(Database):
     async def received(self) -> list[float]:
         return [value for (value,) in await self.query("SELECT value FROM numbers ORDER BY value")]
 
+    async def recreate(self) -> None:
+        await self.query("DROP TABLE numbers")
+
     async def rejected_event(self) -> tuple[float, str]:
         """A unique key of the table's owner refuses it."""
         await self.query(OWN_TABLE.format("UNIQUE, UNIQUE (time, event_id)"))

@@ -16,7 +16,7 @@ import can
 import pytest
 from can.interfaces.virtual import VirtualBus
 
-from connectors.tests.support.direct import opened, read_until
+from connectors.tests.support.direct import declared, opened, read_until
 from meshfold.connectors import CanBus, SerialLines, Source
 from meshfold.connectors.conformance import SourceConformance
 
@@ -116,6 +116,18 @@ async def test_a_line_with_a_wrong_parity_is_refused(scale: Scale) -> None:
         damaged, intact = await read_until(source, lambda items: len(items) == 2)
     assert (damaged.quality, damaged.reason) == ("refused", "one of its bytes has a wrong parity")
     assert intact.value == 22.5
+
+
+async def test_a_line_with_a_framing_error_is_refused(scale: Scale) -> None:
+    await scale.start()
+    async with opened(source := SerialLines(str(scale.device), baud=9600), declared("bytes")):
+        assert scale.input_flags() & termios.INPCK
+        scale.write(b"\xff\x00\n")
+        (intact,) = await read_until(source, len)
+        # A pseudo-terminal has no such errors, so this is what the driver would pass.
+        source._take(b"2\xff\x007.5")
+        (damaged,) = await read_until(source, len)
+    assert (intact.value, damaged.quality) == (b"\xff\x00", "refused")
 
 
 class Wire:

@@ -129,6 +129,19 @@ def test_pods_may_stop_for_longer_than_their_code_may_run(chart: Chart) -> None:
         assert spec["terminationGracePeriodSeconds"] == 120 + CLOSING_S
 
 
+def test_nats_can_end_its_lame_duck_mode_whatever_the_shutdown_timeout(chart: Chart) -> None:
+    documents = chart.render(merged(BUNDLED, {"shutdownTimeoutSeconds": 5}))
+    (server,) = (spec for spec in pods(documents).values() if spec["containers"][0]["name"] == "nats")
+    assert server["terminationGracePeriodSeconds"] == 60
+
+
+def test_kubernetes_changes_no_dollar_sign_of_a_connection(chart: Chart) -> None:
+    gateway = {"connections": {"erp": {"use": "http", "url": "http://erp/?price=$$"}}}
+    assert "price=$$$$" in json.dumps(
+        node_pods(chart.render({"workers": [{"name": "a", "gateway": gateway}]}))
+    )
+
+
 def test_only_the_controller_and_hooks_have_an_api_token(chart: Chart) -> None:
     for where, spec in pods(chart.render(FULL)).items():
         for container in (*spec.get("initContainers", []), *spec["containers"]):

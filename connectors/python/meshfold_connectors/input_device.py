@@ -1,6 +1,7 @@
 """A source that reads a Linux input device, built on python-evdev."""
 
 import asyncio
+import contextlib
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, Literal
 
@@ -39,7 +40,8 @@ class InputDevice:
     it may be incomplete, or has a key without a character. Ctrl gives control characters, such as the
     separator of GS1 codes, and Alt with the keypad gives the character with that number.
 
-    A device cannot replay, so any time without it, and an overflow of the kernel's buffer, is a gap.
+    A device cannot replay, so any time without it, and an overflow of the kernel's buffer, is a gap. After an
+    overflow, it reads which keys and axes have changed.
 
     Requires the `input` extra, and permission to read the device, which the group `input` usually has.
 
@@ -105,7 +107,9 @@ class InputDevice:
         if self._grabs and not setup.is_probe:
             self._device.grab()
         self._time_ns = 0
-        #: whether events are ignored until the next report, as the kernel demands after an overflow
+        #: the last value of each key and absolute axis, by its type and code
+        self._states: dict[tuple[int, int], int] = {}
+        #: whether events are ignored until the next report
         self._is_resyncing = False
         self._is_starting = True
         asyncio.get_running_loop().add_reader(self._device.fileno(), self._receive)
@@ -143,26 +147,50 @@ class InputDevice:
     def _handle(self, event: Any) -> None:
         lines = self._lines
         if event.type == ecodes.EV_SYN:
-            self._is_resyncing = event.code == ecodes.SYN_DROPPED
-            if self._is_resyncing:
-                self._buffer.record_gap("the kernel has dropped events, because the node did not keep up")
-                if lines is not None:
-                    lines.damage("the kernel has dropped some of its keys")
+            self._synchronize(event)
         is_repeat = event.type == ecodes.EV_KEY and event.value == _REPEAT
         if self._is_resyncing or is_repeat or event.type not in _TYPES:
             return
-        time_ns = event.sec * 1_000_000_000 + event.usec * 1000
-        name = _name_of(event.type, event.code)
+        time_ns = _time_ns(event)
         if lines is None:
-            for reading in self._decoder.decode(b"%d" % event.value, self._path, name, time_ns):
-                self._buffer.put(reading)
+            self._put(event.type, event.code, event.value, time_ns)
         elif event.type == ecodes.EV_KEY:
             if lines.is_pending and time_ns - self._time_ns > PAUSE_S * 1e9:
                 self._take(lines.pause())
             self._time_ns = time_ns
-            self._take(lines.press(name, is_down=bool(event.value)))
+            self._take(lines.press(_name_of(event.type, event.code), is_down=bool(event.value)))
             if self._is_starting and lines.is_pending:
                 lines.damage("it was already being typed when the device was opened")
+
+    def _synchronize(self, event: Any) -> None:
+        """After an overflow, the kernel demands to skip events until a report, and to query the state."""
+        if event.code == ecodes.SYN_DROPPED:
+            self._is_resyncing = True
+            self._buffer.record_gap("the kernel has dropped events, because the node did not keep up")
+            if self._lines is not None:
+                self._lines.damage("the kernel has dropped some of its keys")
+        elif event.code == ecodes.SYN_REPORT and self._is_resyncing:
+            self._is_resyncing = False
+            # If the device is gone, the next read shows that.
+            with contextlib.suppress(OSError):
+                for (kind, code), before in list(self._states.items()):
+                    is_key = kind == ecodes.EV_KEY
+                    value = (
+                        int(code in self._device.active_keys())
+                        if is_key
+                        else self._device.absinfo(code).value
+                    )
+                    if value != before:
+                        self._put(kind, code, value, _time_ns(event))
+
+    def _put(self, kind: int, code: int, value: int, time_ns: int) -> None:
+        if kind == ecodes.EV_KEY and self._states.get((kind, code)) == value:
+            # The query after an overflow has overtaken this event.
+            return
+        if kind in (ecodes.EV_KEY, ecodes.EV_ABS):
+            self._states[kind, code] = value
+        for reading in self._decoder.decode(b"%d" % value, self._path, _name_of(kind, code), time_ns):
+            self._buffer.put(reading)
 
     def _take(self, line: Line | None) -> None:
         if line is None:
@@ -198,6 +226,10 @@ class InputDevice:
             device, self._device = self._device, None
             asyncio.get_running_loop().remove_reader(device.fileno())
             device.close()
+
+
+def _time_ns(event: Any) -> int:
+    return int(event.sec * 1_000_000_000 + event.usec * 1000)
 
 
 def _name_of(kind: int, code: int) -> str:

@@ -542,8 +542,10 @@ class MqttSink:
         answers.clear()
         sent: dict[int, Event[Any]] = {}
         try:
-            for event, message in messages:
-                sent[connection.send(*message, retain=self._retain)] = event
+            # Some brokers disconnect after a denial. A write after that would lose their responses.
+            with connection.corked():
+                for event, message in messages:
+                    sent[connection.send(*message, retain=self._retain)] = event
             await connection.until(lambda: sent.keys() <= answers.keys())
         finally:
             errors = [self._record(sent[number], answers[number][0]) for number in sent if number in answers]

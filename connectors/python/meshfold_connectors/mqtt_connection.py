@@ -8,7 +8,7 @@ import contextlib
 import socket
 import ssl
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote
@@ -246,7 +246,7 @@ class MqttConnection:
 
     def send(self, topic: str, data: bytes, headers: Mapping[str, str], *, retain: bool) -> int:
         """Publish a message with QoS 1, and return the key of its response in `answers`."""
-        self._check(0)
+        self._check(self.client.socket() is None)
         properties = None
         if headers and self.is_v5:
             properties = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call] # paho does not type it
@@ -314,11 +314,19 @@ class MqttConnection:
         self._check(client.loop_misc())
 
     def acknowledge(self, messages: list[Message]) -> None:
-        """Acknowledge messages. paho writes each packet separately, so Linux is told to collect them."""
+        """Acknowledge messages."""
+        with self.corked():
+            for message in messages:
+                self.client.ack(message.mid, message.qos)
+
+    @contextlib.contextmanager
+    def corked(self) -> Generator[None]:
+        """Send the packets of a block together. paho writes each separately, so Linux collects them."""
         self._cork(True)
-        for message in messages:
-            self.client.ack(message.mid, message.qos)
-        self._cork(False)
+        try:
+            yield
+        finally:
+            self._cork(False)
 
     def _cork(self, is_corked: bool) -> None:
         if isinstance(connection := self.client.socket(), socket.socket) and sys.platform == "linux":

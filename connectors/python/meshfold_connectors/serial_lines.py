@@ -31,7 +31,8 @@ class SerialLines:
 
     A serial port cannot replay data, so any time without the port is reported as bad quality. A line that was
     already being transmitted when the port was opened gets the quality `refused`, because `21.5` may have
-    been truncated to `1.5`. So does a line longer than 64 KiB. Empty lines are ignored.
+    been truncated to `1.5`. So does a line longer than 64 KiB, or with a framing error. Empty lines are
+    ignored.
 
     Requires the `serial` extra.
 
@@ -87,8 +88,7 @@ class SerialLines:
         self._buffer = ReadingBuffer()
         self._unfinished = b""
         self._port.open()
-        if self._has_parity:
-            self._check_parity()
+        self._mark_errors()
         #: why the next line is rejected
         self._damage = "it was already being transmitted when the port was opened"
         self._is_silent = True
@@ -97,11 +97,15 @@ class SerialLines:
         if self._is_silent:
             self._damage = ""
 
-    def _check_parity(self) -> None:
-        """Have the driver replace a damaged byte by zero (POSIX, `INPCK`). pyserial switches that off."""
+    def _mark_errors(self) -> None:
+        """Have the driver mark a byte with a parity or framing error (`INPCK`). pyserial switches that off.
+
+        With parity, it becomes zero. Otherwise it follows 0xFF and zero, and an intact 0xFF is doubled.
+        """
         settings = termios.tcgetattr(self._port.fileno())
         settings[tty.IFLAG] |= termios.INPCK
         settings[tty.IFLAG] &= ~(termios.IGNPAR | termios.PARMRK)
+        settings[tty.IFLAG] |= 0 if self._has_parity else termios.PARMRK
         termios.tcsetattr(self._port.fileno(), termios.TCSANOW, settings)
 
     def _receive(self) -> None:
@@ -127,6 +131,10 @@ class SerialLines:
     def _take(self, line: bytes) -> None:
         if self._has_parity and b"\0" in line:
             self._damage = "one of its bytes has a wrong parity"
+        elif not self._has_parity and b"\xff" in line:
+            if b"\xff" in line.replace(b"\xff\xff", b""):
+                self._damage = "one of its bytes has a framing error; check baud and the cable"
+            line = line.replace(b"\xff\xff", b"\xff")
         if line and self._damage:
             self._buffer.put(Reading(key=self._key, quality="refused", reason=self._damage, raw=line))
         elif line:

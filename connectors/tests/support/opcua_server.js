@@ -8,6 +8,7 @@ async function main([port, certificateFile, privateKeyFile]) {
     port: Number(port),
     host: "127.0.0.1",
     hostname: "127.0.0.1",
+    serverCapabilities: { operationLimits: { maxMonitoredItemsPerCall: Number(process.env.NODES_PER_CALL ?? 0) } },
     nodeset_filename: [nodesets.standard],
     serverCertificateManager: manager("pki"),
     userCertificateManager: manager("user-pki"),

@@ -82,6 +82,13 @@ class Mosquitto(Server):
         saving = ("persistence true", "autosave_interval 1", "autosave_on_changes true")
         self.configure("allow_anonymous true", "max_queued_messages 0", *saving)
 
+    def add_settings(self, *lines: str) -> None:
+        with (self.folder / "mosquitto.conf").open("a") as settings:
+            settings.writelines(f"{line}\n" for line in lines)
+
+    def use_smallest_limits(self) -> None:
+        self.add_settings("max_inflight_messages 1", "max_packet_size 200")
+
     async def publish(self, topic: str, messages: Iterable[object], *, retain: bool = False) -> None:
         """Return when the broker has the messages. What is not bytes is sent as JSON."""
         payloads = [message if isinstance(message, bytes) else json.dumps(message) for message in messages]

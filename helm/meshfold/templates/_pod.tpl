@@ -35,7 +35,8 @@
 {{- end }}
 {{- with .connections }}
 - name: MESHFOLD_CONNECTIONS
-  value: {{ toJson . | quote }}
+  {{- /* Kubernetes reduces $$ to $. */}}
+  value: {{ toJson . | replace "$$" "$$$$" | quote }}
 {{- end }}
 {{- end }}
 {{- with $.Values.broker.externalUrl }}
@@ -262,7 +263,8 @@
 automountServiceAccountToken: false
 # Kubernetes would add a variable for each service, and a node could mistake them for its settings.
 enableServiceLinks: false
-terminationGracePeriodSeconds: {{ add $.Values.shutdownTimeoutSeconds 30 }}
+{{- /* NATS needs 40 s for its lame duck mode, and then closes its store. Only its values have a syncInterval. */}}
+terminationGracePeriodSeconds: {{ max (add $.Values.shutdownTimeoutSeconds 30) (ternary 60 0 (hasKey $part "syncInterval")) }}
 securityContext: {{- toYaml $.Values.podSecurityContext | nindent 2 }}
 {{- with concat $.Values.global.imagePullSecrets $.Values.image.pullSecrets (dig "image" "pullSecrets" list $part) }}
 imagePullSecrets:

@@ -8,10 +8,14 @@ import asyncio
 import contextlib
 import inspect
 import pickle
+import socket
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
+from unittest import SkipTest
+
+import psutil
 
 from meshfold_connectors.conformance.peers import SinkPeer, SourcePeer
 from meshfold_core.model.event import Event
@@ -24,7 +28,18 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import ProblemKind
 
-__all__ = ("NUMBERS", "RESULTS", "SLOW_S", "WAIT_S", "Harness", "declare", "run_scenario", "until")
+__all__ = (
+    "NUMBERS",
+    "RESULTS",
+    "SLOW_S",
+    "WAIT_S",
+    "Harness",
+    "close_connections",
+    "declare",
+    "required",
+    "run_scenario",
+    "until",
+)
 
 
 NUMBERS: Final = route("gateway/line/numbers", float, retention="1h")
@@ -49,17 +64,36 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.05)
 
 
-def declare(node: Node, connector: Source | Sink) -> Bridge | Consumer:
+def required(peer: object, name: str) -> Any:
+    """Return an optional member of a peer, or skip the test."""
+    if not hasattr(peer, name):
+        raise SkipTest(f"the peer has no `{name}`")
+    return getattr(peer, name)
+
+
+def close_connections(port: int) -> None:
+    """End the TCP connections of this process to a local port, as if their server had closed them."""
+    for connection in psutil.Process().net_connections("tcp"):
+        if tuple(connection.raddr) == ("127.0.0.1", port):
+            with (
+                contextlib.suppress(OSError),
+                socket.fromfd(connection.fd, connection.family, connection.type) as own,
+            ):
+                own.shutdown(socket.SHUT_RDWR)
+
+
+def declare(node: Node, connector: Source | Sink, write_s: float = WRITE_S) -> Bridge | Consumer:
     """Let a node run the connector under test."""
     if isinstance(connector, Source):
         return node.source("tested", connector, into=NUMBERS)
-    return node.sink("tested", connector, of=RESULTS, batch=50, linger="20ms", timeout=WRITE_S)
+    return node.sink("tested", connector, of=RESULTS, batch=50, linger="20ms", timeout=write_s)
 
 
 class Harness:
     """A mesh with the running voter `hub`."""
 
-    def __init__(self, mesh: LocalMesh, hub: Node) -> None:
+    def __init__(self, mesh: LocalMesh, hub: Node, folder: Path) -> None:
+        self._folder = folder
         self.mesh = mesh
         self.hub = hub
 
@@ -70,7 +104,14 @@ class Harness:
         monkeypatch.setenv("MESHFOLD_CONTEXTS", str(folder / "contexts"))
         with LocalMesh(folder / "mesh") as mesh:
             async with mesh.node("hub") as hub:
-                yield cls(mesh, hub)
+                yield cls(mesh, hub, folder)
+
+    @contextlib.asynccontextmanager
+    async def other_mesh(self) -> AsyncGenerator[Harness]:
+        """Run a second mesh, whose nodes have the same names."""
+        with LocalMesh(self._folder / "other") as mesh:
+            async with mesh.node("hub") as hub:
+                yield Harness(mesh, hub, self._folder)
 
     def collect(self, of: Route[Any]) -> list[Event[Any]]:
         """Return a list that gets the stored events of a route."""
@@ -83,10 +124,12 @@ class Harness:
         return events
 
     @contextlib.asynccontextmanager
-    async def gateway(self, connector: Source | Sink) -> AsyncGenerator[tuple[Node, Bridge | Consumer]]:
+    async def gateway(
+        self, connector: Source | Sink, write_s: float = WRITE_S
+    ) -> AsyncGenerator[tuple[Node, Bridge | Consumer]]:
         """Run a connector on the node `gateway` in this process."""
         async with self.mesh.node("gateway") as node:
-            yield node, declare(node, connector)
+            yield node, declare(node, connector, write_s)
 
     @contextlib.asynccontextmanager
     async def killable_gateway(self, make: Callable[[], Source | Sink]) -> AsyncGenerator[None]:

@@ -31,6 +31,13 @@ _port_offsets = itertools.cycle(range(BLOCK_PORTS))
 
 
 class _Peer(Protocol):
+    """A test is skipped if the peer lacks the optional member that it needs.
+
+    - `port`: its TCP port on this machine.
+    - `async def recreate(self) -> None` deletes its topic, stream or table, and creates an empty one.
+    - `def use_smallest_limits(self) -> None` is called before `start`.
+    """
+
     async def start(self) -> None:
         """Start the peer at the same address and with its previous data. Return when it is ready."""
         ...
@@ -50,6 +57,8 @@ class _Peer(Protocol):
 
 class SourcePeer(_Peer, Protocol):
     """The external system that a source reads. The `peer` fixture yields it before it is started.
+
+    Set `is_polled = True` if the source reads its current value again and again, each time as a new reading.
 
     If its messages vary in size, also give it `async def send_costly(self) -> None`. That sends an invalid
     message which expands as much as the protocol allows, for example by compression or by repeated names.
@@ -79,7 +88,10 @@ class SourcePeer(_Peer, Protocol):
 
 
 class SinkPeer(_Peer, Protocol):
-    """The external system that a sink writes to. The `peer` fixture yields it before it is started."""
+    """The external system that a sink writes to. The `peer` fixture yields it before it is started.
+
+    If it can deny single keys, give it `def deny(self, key: str) -> None`, which is called before `start`.
+    """
 
     @property
     def is_exactly_once(self) -> bool:

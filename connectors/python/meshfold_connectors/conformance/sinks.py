@@ -1,15 +1,28 @@
 """The conformance tests for sinks.
 
 They check that a sink loses no event when its peer is down or slow, when its node is killed, or when the peer
-rejects a record.
+rejects a record. They also check its identity, a reconnect, an idle close and the peer's limits.
 """
 
 import asyncio
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
-from meshfold_connectors.conformance.harness import RESULTS, SLOW_S, WAIT_S, Harness, run_scenario, until
+from meshfold_connectors.conformance.harness import (
+    RESULTS,
+    SLOW_S,
+    WAIT_S,
+    Harness,
+    close_connections,
+    required,
+    run_scenario,
+    until,
+)
 from meshfold_connectors.conformance.peers import SinkPeer
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.node import Node
 
 __all__ = ("SinkConformance",)
 
@@ -21,25 +34,32 @@ class _Scenario:
         self.harness = harness
         self.peer = peer
         self.sink = peer.connector()()
-        self._published = 0
+        self.published = 0
+
+    def patient_gateway(self) -> AbstractAsyncContextManager[tuple[Node, Bridge | Consumer]]:
+        """Run the sink without a timeout that a busy machine could reach."""
+        return self.harness.gateway(self.sink, WAIT_S)
 
     async def publish(self, count: int) -> None:
-        numbers = range(self._published + 1, self._published + count + 1)
-        self._published += count
+        numbers = range(self.published + 1, self.published + count + 1)
+        self.published += count
         for reply in [
             self.harness.hub.publish(RESULTS, float(number), key=f"k{number}") for number in numbers
         ]:
             await reply
 
-    async def check(self) -> None:
-        expected = list(range(1, self._published + 1))
+    async def check(self, *, first: int = 1, is_once: bool = False) -> None:
+        """:param first: earlier numbers are ignored"""
+        expected = list(range(first, self.published + 1))
 
         async def has_all() -> bool:
             return set(await self.peer.received()) >= set(expected)
 
         await until(has_all)
-        values = await self.peer.received()
-        assert sorted(values if self.peer.is_exactly_once else set(values)) == expected, sorted(values)
+        values = [value for value in await self.peer.received() if not 0 < value < first]
+        assert sorted(values if is_once or self.peer.is_exactly_once else set(values)) == expected, sorted(
+            values
+        )
 
 
 class SinkConformance:
@@ -105,5 +125,100 @@ class SinkConformance:
                 await scenario.harness.until_problem(
                     node, "has dead letters: 1", is_there=rejected is not None
                 )
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_two_meshes_with_the_same_settings_each_write_everything(
+        self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any
+    ) -> None:
+        """Neither takes over the session or the offset of the other."""
+
+        async def test(first: _Scenario) -> None:
+            await peer.start()
+            async with first.harness.other_mesh() as harness, first.patient_gateway() as (_, run):
+                second = _Scenario(harness, peer)
+                async with second.patient_gateway() as (_, other):
+                    await run.ready(WAIT_S)
+                    await other.ready(WAIT_S)
+                    for scenario in (first, second, first, second):
+                        await scenario.publish(20)
+                        await scenario.check(is_once=True)
+                        first.published = second.published = scenario.published
+                    assert [own.counters.get("connections") for own in (run, other)] == [1, 1]
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_what_it_writes_to_is_recreated(self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any) -> None:
+        """The later events arrive in the new one."""
+        recreate = required(peer, "recreate")
+
+        async def test(scenario: _Scenario) -> None:
+            await peer.start()
+            async with scenario.patient_gateway():
+                await scenario.publish(20)
+                await scenario.check()
+                await recreate()
+                await scenario.publish(30)
+                await scenario.check(first=21)
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_a_reconnect_without_new_data_changes_no_sum(
+        self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any
+    ) -> None:
+        """After a clean stop, nothing is written again."""
+
+        async def test(scenario: _Scenario) -> None:
+            await peer.start()
+            for _ in range(2):
+                async with scenario.patient_gateway() as (_, run):
+                    await scenario.publish(20)
+                    await until(lambda: run.counters.get("written") == 20)
+                    await scenario.check(is_once=True)
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_one_key_is_denied(self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any) -> None:
+        """Its event becomes a dead letter. The later events arrive, and none twice."""
+        deny = required(peer, "deny")
+
+        async def test(scenario: _Scenario) -> None:
+            deny("denied")
+            await peer.start()
+            await scenario.publish(20)
+            await scenario.harness.hub.publish(RESULTS, 0.0, key="denied")
+            await scenario.publish(60)
+            async with scenario.patient_gateway() as (node, _):
+                await scenario.harness.until_problem(node, "has dead letters: 1")
+                await scenario.check(is_once=True)
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_an_idle_connection_is_closed(self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any) -> None:
+        """That is no outage."""
+        port = required(peer, "port")
+
+        async def test(scenario: _Scenario) -> None:
+            await peer.start()
+            async with scenario.patient_gateway() as (_, run):
+                for _ in range(2):
+                    await scenario.publish(20)
+                    await until(lambda: run.counters.get("written") == scenario.published)
+                    close_connections(port)
+                await scenario.check(is_once=True)
+                assert not run.counters.get("failures")
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_the_peer_has_its_smallest_limits(self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any) -> None:
+        """The sink adapts to them, and writes each event once."""
+        use_smallest_limits = required(peer, "use_smallest_limits")
+
+        async def test(scenario: _Scenario) -> None:
+            use_smallest_limits()
+            await peer.start()
+            await scenario.publish(120)
+            async with scenario.patient_gateway():
+                await scenario.check(is_once=True)
 
         run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)

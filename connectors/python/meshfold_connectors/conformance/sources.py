@@ -1,7 +1,7 @@
 """The conformance tests for sources.
 
 They check how a source behaves when its peer is down or slow, when its node is killed, and when it receives a
-malformed or costly record.
+malformed or costly record. They also check its identity, a reconnect, an idle close and the peer's limits.
 """
 
 import asyncio
@@ -11,9 +11,20 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
+from unittest import SkipTest
 
-from meshfold_connectors.conformance.harness import NUMBERS, SLOW_S, WAIT_S, Harness, run_scenario, until
+from meshfold_connectors.conformance.harness import (
+    NUMBERS,
+    SLOW_S,
+    WAIT_S,
+    Harness,
+    close_connections,
+    required,
+    run_scenario,
+    until,
+)
 from meshfold_connectors.conformance.peers import SourcePeer
+from meshfold_core.ports.connectors import Setup
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 
 __all__ = ("SourceConformance",)
@@ -42,11 +53,11 @@ class _Scenario:
         self.source = peer.connector()()
         self.events = harness.collect(NUMBERS)
         self.qualities = harness.collect(quality_route(NUMBERS))
-        self._sent = 0
+        self.sent = 0
 
     async def send(self, count: int) -> None:
-        numbers = range(self._sent + 1, self._sent + count + 1)
-        self._sent += count
+        numbers = range(self.sent + 1, self.sent + count + 1)
+        self.sent += count
         await self.peer.send(numbers)
 
     async def deliver(self) -> None:
@@ -56,22 +67,31 @@ class _Scenario:
         """
         if self.source.replays:
             await self.send(20)
-            await until(lambda: any(event.value == self._sent for event in self.events))
+            await until(self.has_last)
             return
-        before = self._sent
+        before = self.sent
         async with asyncio.timeout(WAIT_S):
             while not any(event.value > before for event in self.events):
                 await self.send(1)
                 await asyncio.sleep(0.1)
 
+    async def deliver_all(self) -> None:
+        """Like `deliver`, and wait until no number is on its way."""
+        await self.deliver()
+        await self.send(1)
+        await until(self.has_last)
+
+    def has_last(self) -> bool:
+        return any(event.value == self.sent for event in self.events)
+
     async def check(self, *, has_gap: bool) -> None:
         values = [event.value for event in self.events]
         if self.source.replays:
-            assert values == list(range(1, self._sent + 1)), (
-                f"not each of {self._sent} once, in order: {values}"
+            assert values == list(range(1, self.sent + 1)), (
+                f"not each of {self.sent} once, in order: {values}"
             )
             return
-        assert set(values) <= set(range(self._sent + 1)), f"values that nobody has sent: {values}"
+        assert set(values) <= set(range(self.sent + 1)), f"values that nobody has sent: {values}"
         if has_gap:
             key = self.events[-1].key
 
@@ -198,5 +218,108 @@ class SourceConformance:
                     await scenario.deliver()
                 await _check_cpu_time(scenario)
                 await scenario.check(has_gap=False)
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_two_meshes_with_the_same_settings_each_get_everything(
+        self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any
+    ) -> None:
+        """Neither takes over the session, the messages or the offset of the other."""
+        if any(effect == "devices" for effect, _ in getattr(peer.connector()(), "reaches", ())):
+            raise SkipTest("a device belongs to one machine")
+
+        async def test(first: _Scenario) -> None:
+            await peer.start()
+            async with first.harness.other_mesh() as harness, first.harness.gateway(first.source) as (_, run):
+                second = _Scenario(harness, peer)
+                async with harness.gateway(second.source) as (_, other):
+                    await run.ready(WAIT_S)
+                    await other.ready(WAIT_S)
+                    for scenario in (first, second, first):
+                        await scenario.deliver_all()
+                        first.sent = second.sent = scenario.sent
+                    await until(second.has_last)
+                    assert not run.counters["failures"] + other.counters["failures"], "they share a session"
+                    await first.check(has_gap=False)
+                    await second.check(has_gap=False)
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_what_it_reads_is_recreated_and_grows_beyond_the_offset(
+        self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any
+    ) -> None:
+        """It reads all of the new one and reports a gap, both after a stop and while it runs."""
+        recreate = required(peer, "recreate")
+
+        async def test(scenario: _Scenario) -> None:
+            await peer.start()
+            async with scenario.harness.gateway(scenario.source):
+                await scenario.deliver()
+            await recreate()
+            await scenario.send(30)
+            async with scenario.harness.gateway(scenario.source) as (_, run):
+                await until(lambda: scenario.has_last() and run.counters["gaps"])
+                gaps = run.counters["gaps"]
+                await recreate()
+                await scenario.send(50)
+                await until(lambda: scenario.has_last() and run.counters["gaps"] > gaps)
+                await scenario.check(has_gap=True)
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_a_reconnect_without_new_data_changes_no_sum(
+        self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any
+    ) -> None:
+        """A value that the peer sends again is no second event."""
+        if getattr(peer, "is_polled", False):
+            raise SkipTest("each poll is a new reading")
+
+        async def test(scenario: _Scenario) -> None:
+            await peer.start()
+            for _ in range(2):
+                async with scenario.harness.gateway(scenario.source) as (_, run):
+                    await run.ready(WAIT_S)
+                    await scenario.deliver_all()
+            readings = [(event.key, event.value) for event in scenario.events]
+            assert len(set(readings)) == len(readings), f"some were counted twice: {readings}"
+
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
+
+    def test_a_connection_is_closed_between_two_polls(self, peer: SourcePeer) -> None:
+        """That is no outage."""
+        if not getattr(peer, "is_polled", False):
+            raise SkipTest("the source does not poll current values")
+        port = required(peer, "port")
+
+        async def test() -> None:
+            source = peer.connector()()
+            await peer.start()
+            try:
+                await source.open(Setup("tested", "tested", NUMBERS))
+                for _ in range(3):
+                    assert {reading.quality for reading in (await source.read()).items} == {"good"}
+                    await source.ack()
+                    close_connections(port)
+            finally:
+                await source.close()
+                peer.kill()
+
+        asyncio.run(test())
+
+    def test_the_peer_has_its_smallest_limits(
+        self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any
+    ) -> None:
+        """The source adapts to them without a failure."""
+        use_smallest_limits = required(peer, "use_smallest_limits")
+
+        async def test(scenario: _Scenario) -> None:
+            use_smallest_limits()
+            await peer.start()
+            async with scenario.harness.gateway(scenario.source) as (_, run):
+                await run.ready(WAIT_S)
+                await scenario.send(100)
+                await scenario.deliver()
+                await scenario.check(has_gap=False)
+                assert not run.counters["failures"]
 
         run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)

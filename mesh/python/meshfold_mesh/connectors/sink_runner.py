@@ -235,9 +235,11 @@ class _SinkConnection:
 
     def take_outcomes(self) -> dict[int, str | None]:
         """Return what the sink has recorded in its last write; see `WriteOutcomes.take`."""
+        if outcomes := self._setup.outcomes.take():
+            self._pauses = BACKOFF.delays()
         return {
             identity: None if reason is None else self._setup.describe(Rejected(reason))
-            for identity, reason in self._setup.outcomes.take().items()
+            for identity, reason in outcomes.items()
         }
 
     async def call[T](self, call: Awaitable[T]) -> T:
