@@ -74,9 +74,11 @@ def _use_name(context: ssl.SSLContext, name: str) -> None:
     wrap_bio = context.wrap_bio
 
     def named_socket(sock: Any, **options: Any) -> ssl.SSLSocket:
-        return wrap_socket(sock, **options | {"server_hostname": name})
+        options["server_hostname"] = name
+        return wrap_socket(sock, **options)
 
     def named_bio(incoming: Any, outgoing: Any, *_: object, **options: Any) -> ssl.SSLObject:
-        return wrap_bio(incoming, outgoing, **options | {"server_hostname": name})
+        options["server_hostname"] = name
+        return wrap_bio(incoming, outgoing, **options)
 
     vars(context).update(wrap_socket=named_socket, wrap_bio=named_bio)
