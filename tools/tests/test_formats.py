@@ -29,6 +29,7 @@ EXEMPT = {
         "core.schema.* core.history.layout core.history.differences": "values of users",
         "actors.runtime.inbox core.query.handlers mesh.*.value_preview": "values of users",
         "core.operators.engine_spec core.operators.operator core.operators.views": "stays in the process",
+        "core.operators.stage": "stays in the process",
         "core.operators.stage_shapes core.operators.value_flow": "describes the program of a user",
         "actors.runtime.state_shape": "describes the program of a user",
         "connectors.http_template connectors.influx_points connectors.opcua": "the formats of other systems",
