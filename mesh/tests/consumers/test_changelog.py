@@ -68,6 +68,7 @@ class MemoryLog:
     """What a changelog uses of a `DurableLog`."""
 
     def __init__(self) -> None:
+        self.declarations = self
         self.batches: list[Batch] = []
         #: what happens to the next writes: `lost`, `unrecognized`, or `unknown` (stored, but with an error)
         self.faults: list[str] = []
