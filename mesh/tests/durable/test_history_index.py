@@ -1,5 +1,6 @@
 """Indexed queries return what a full scan does, and fetch little more than they return."""
 
+import gc
 import random
 from collections.abc import Awaitable, Iterable
 from typing import Any
@@ -366,3 +367,23 @@ async def test_the_latest_value_of_one_key_keeps_no_others(simulated_mesh: Simul
         for key in ("item-3", "item-7"):
             assert ids((await lab.latest(stock, key=key)).values()) == [everything[key].id]
     assert kept.call_count == 2
+
+
+def live_events() -> int:
+    return sum(type(item) is mf.Event for item in gc.get_objects())
+
+
+async def test_a_history_becomes_a_table_without_holding_its_events(simulated_mesh: SimulatedMesh) -> None:
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    for time in (2, 1, 3):
+        await store(plant, time, [f"key {number}" for number in range(100)], 10)
+    before = live_events()
+    past = await lab.history(FLEET)
+    table = past.to_arrow()
+    assert len(past) == 300
+    assert live_events() - before < 10
+    assert table.select(["device", "key", "value", "id"]).to_pylist() == [
+        {"device": "plant", "key": event.key, "value": event.value, "id": event.id} for event in past
+    ]
+    assert [event.time for event in past.in_storage_order[::100]] == [2, 1, 3]
+    assert past[0] is past.in_storage_order[100]

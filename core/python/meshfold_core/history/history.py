@@ -14,15 +14,18 @@ route with a retention has lost its beginning.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property
+from itertools import batched
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast, overload
 
 from meshfold_core.durations import EventDuration, event_ns
 from meshfold_core.extras import require_extra
 from meshfold_core.guesses import explain_guesses
 from meshfold_core.history.backtest import run_backtest
 from meshfold_core.history.differences import ResultDifference, differences_of
+from meshfold_core.history.encoded_events import EncodedEvents
 from meshfold_core.history.gap import Gap
 from meshfold_core.history.layout import Layout, sample_of
 from meshfold_core.history.writer import HistoryWriter
@@ -77,11 +80,27 @@ class History[T]:
         self.cursor = cursor
         #: what is missing, or may be. Each has `route`, `reason`, `events`, `since` and `until`
         self.gaps = tuple(gaps)
-        self._arrived = list(events)
-        self._events = sorted(self._arrived, key=attrgetter("time"))
+        #: In storage order. Tables and files are written from these, without holding all events at once.
+        self._stored: EncodedEvents[T] | list[Event[T]] = (
+            cast("EncodedEvents[T]", events) if isinstance(events, EncodedEvents) else list(events)
+        )
+
+    @property
+    def _arrived(self) -> list[Event[T]]:
+        if not isinstance(self._stored, list):
+            self._stored = list(self._stored)
+        return self._stored
+
+    @cached_property
+    def _events(self) -> list[Event[T]]:
+        return sorted(self._arrived, key=attrgetter("time"))
+
+    @property
+    def _sample(self) -> Event[Any] | None:
+        return sample_of(self._stored) if isinstance(self._stored, list) else self._stored.sample
 
     def __len__(self) -> int:
-        return len(self._events)
+        return len(self._stored)
 
     def __iter__(self) -> Iterator[Event[T]]:
         return iter(self._events)
@@ -118,9 +137,11 @@ class History[T]:
         :raises DecodeError: if a value does not fit its column,
             as a decimal with more than 20 digits before its point
         """
-        from meshfold_core.history.table import table_of
+        from meshfold_core.history.table import in_time_order, table_of
 
-        return table_of(Layout(self.route.schema, sample_of(self._events)), self._events)
+        layout = Layout(self.route.schema, self._sample)
+        table = in_time_order(layout, table_of(layout, self._stored))
+        return table_of(layout, self._events) if table is None else table
 
     def to_pandas(self) -> Any:
         """Return a `pandas.DataFrame` with the columns of `to_arrow`. Times are timestamps in UTC.
@@ -154,9 +175,9 @@ class History[T]:
         :raises ConfigError: if the extension is unknown, or the file cannot be written
         :raises SchemaMismatch, DecodeError: as `to_arrow`, for `.arrow` and `.parquet`
         """
-        with HistoryWriter(Path(path), self.route, sample_of(self._arrived)) as writer:
-            for start in range(0, len(self._arrived), WRITTEN_MAX):
-                writer.write(self._arrived[start : start + WRITTEN_MAX])
+        with HistoryWriter(Path(path), self.route, self._sample) as writer:
+            for events in batched(self._stored, WRITTEN_MAX, strict=False):
+                writer.write(events)
             writer.finish(self.gaps)
 
     @staticmethod

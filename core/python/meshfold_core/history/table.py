@@ -7,9 +7,10 @@ import base64
 import contextlib
 import decimal
 import json
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from datetime import date, datetime, timedelta
 from functools import partial
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -24,11 +25,12 @@ from meshfold_native import envelope_columns
 
 try:
     import pyarrow as pa
+    import pyarrow.compute as pc
     import pyarrow.json as arrow_json
 except ImportError:
     raise missing("pyarrow", "a table of events") from None
 
-__all__ = ("frame_of", "row_counts", "table_of")
+__all__ = ("frame_of", "in_time_order", "row_counts", "table_of")
 
 #: What is nested deeper becomes JSON text. So does the rest of a type that contains itself.
 DEPTH_MAX: Final = 6
@@ -36,7 +38,7 @@ DEPTH_MAX: Final = 6
 DECIMAL_DIGITS: Final = 38
 DECIMAL_PLACES: Final = 18
 #: The events that are converted at once, and the most bytes that Arrow's JSON reader takes.
-CHUNK_EVENTS: Final = 65_536
+CHUNK_EVENTS: Final = 16_384
 JSON_BYTES_MAX: Final = 2**30
 
 #: Called with each nested record and its declared fields.
@@ -143,13 +145,25 @@ def row_counts(layout: Layout, events: Sequence[Event[Any]]) -> list[int]:
     return [1 if event.payload is None else max(1, event.value.num_rows) for event in events]
 
 
-def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
+def table_of(layout: Layout, events: Iterable[Event[Any]]) -> Any:
     """Return events as a `pyarrow.Table`.
 
     :raises DecodeError: if a value does not fit its column
     """
-    starts = range(0, max(1, len(events)), CHUNK_EVENTS)
-    return pa.concat_tables([_chunk_of(layout, list(events[at : at + CHUNK_EVENTS])) for at in starts])
+    chunks = [_chunk_of(layout, list(chunk)) for chunk in batched(events, CHUNK_EVENTS, strict=False)]
+    return pa.concat_tables(chunks or [_chunk_of(layout, [])])
+
+
+def in_time_order(layout: Layout, table: Any) -> Any | None:
+    """Return a table of `table_of` after a stable sort by time, or None if Arrow cannot sort it."""
+    times = table[layout.time]
+    compute: Any = pc.call_function
+    if len(table) < 2 or compute("all", [compute("less_equal", [times[:-1], times[1:]])]).as_py():
+        return table
+    # Sorting joins the chunks of a column, whose offsets have 32 bits, and does not support every type.
+    with contextlib.suppress(pa.ArrowException):
+        return table.sort_by([(layout.time, "ascending")]) if table.nbytes < 2**31 else None
+    return None
 
 
 def _chunk_of(layout: Layout, events: list[Event[Any]]) -> Any:

@@ -12,7 +12,8 @@ A call that raises has delivered nothing. The reader decides what happens to the
 producer is not enough: a reader cannot trust it, and its type may be stricter.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from meshfold_core.errors import MeshfoldError, SchemaMismatch
@@ -175,12 +176,21 @@ class Intake:
         taints: Sequence[Taint],
         indices: Sequence[int] | None = None,
     ) -> list[Event[Any]]:
+        return batch_events(*self._arguments(batch, payload, taints), indices)
+
+    def decoder(self, batch: Batch, indices: Sequence[int]) -> Callable[[], list[Event[Any]]] | None:
+        """Return a function that repeats `select`, without validation. None if the batch is converted."""
+        if batch.schema_id != self.route.schema.id:
+            return None
+        return partial(batch_events, *self._arguments(batch, batch.payload, ()), indices)
+
+    def _arguments(
+        self, batch: Batch, payload: bytes | None, taints: Sequence[Taint]
+    ) -> tuple[Route[Any], bytes, bytes | None, bytes, bytes, list[Taint], str | None]:
         all_taints = list(self._taints_of(batch, taints))
         device = self.route.addr.device_of(batch.route.addr)
         route = self.route if device is None else batch.route
-        return batch_events(
-            route, batch.meta, payload, batch.producer, batch.incarnation, all_taints, device, indices
-        )
+        return route, batch.meta, payload, batch.producer, batch.incarnation, all_taints, device
 
     def _taints_of(self, batch: Batch, taints: Sequence[Taint]) -> tuple[Taint, ...]:
         if batch.findings.may_repeat:

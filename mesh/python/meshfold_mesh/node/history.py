@@ -20,6 +20,7 @@ from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.rpc.declared_routes import Asking, stored_route
 
 if TYPE_CHECKING:
+    from meshfold_core.history.encoded_events import DecodeEvents
     from meshfold_core.history.gap import Gap
     from meshfold_core.history.history import History
     from meshfold_mesh.durable.history.selection import Selection
@@ -80,16 +81,17 @@ async def read_history[T](
 
     :param bounds: `since` and `until` as they were written
     """
+    from meshfold_core.history.encoded_events import EncodedEvents
     from meshfold_core.history.history import History
     from meshfold_mesh.durable.history.cursor import Cursor
     from meshfold_mesh.durable.history.reader import HistoryReader
 
     if limit is not None and (type(limit) is not int or limit < 1):
         raise WiringError(f"limit cannot be {limit!r}", fix="use a positive int", item="limit")
-    events: list[Event[T]] = []
+    events = EncodedEvents[T]()
 
-    async def take(more: list[Event[Any]], share: float) -> None:
-        events.extend(more)
+    async def take(more: list[Event[Any]], share: float, decode: DecodeEvents | None) -> None:
+        events.add(more, decode)
         if limit is None and len(events) > EVENTS_MAX:
             raise TooLarge(
                 f"{route.text} has more than {EVENTS_MAX} events in this time range",
@@ -145,7 +147,7 @@ class _Chunks:
         self._waiting_bytes = 0
         self.events = 0
 
-    async def take(self, events: list[Event[Any]], share: float) -> None:
+    async def take(self, events: list[Event[Any]], share: float, _: object) -> None:
         self.events += len(events)
         self._waiting += events
         self._waiting_bytes += sum(event.payload_size for event in events)

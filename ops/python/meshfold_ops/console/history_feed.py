@@ -92,7 +92,7 @@ class _Digest:
         #: the places of the next newer page, and the one after them
         self._newer: list[_Place] = []
 
-    async def take(self, events: list[Event[Any]], share: float) -> None:
+    async def take(self, events: list[Event[Any]], share: float, _: object) -> None:
         for number, event in enumerate(events, self.progress.events):
             self.envelope.add(point_of(event))
             place = _Place(event.time, event.seq, event.id)

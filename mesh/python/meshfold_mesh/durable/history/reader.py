@@ -3,11 +3,13 @@
 The results that are still provisional follow all other events.
 """
 
+from array import array
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold_core.errors import GrantDenied, WiringError
+from meshfold_core.history.encoded_events import DecodeEvents
 from meshfold_core.history.gap import Gap
 from meshfold_core.model.event import Event
 from meshfold_mesh.delivery.batch import Batch
@@ -28,8 +30,9 @@ __all__ = ("HistoryReader", "TakeEvents")
 #: A page ends after the batch with which its values reach this size.
 PAGE_BYTES: Final = 32 * 1024 * 1024
 
-#: Gets the selected events of a batch, which may be none, and the progress of the query, from 0 to 1.
-TakeEvents = Callable[[list[Event[Any]], float], Awaitable[None]]
+#: Gets the selected events of a batch, which may be none, and the progress of the query, from 0 to 1. The
+#: third argument decodes them again, if that takes less memory than keeping them.
+TakeEvents = Callable[[list[Event[Any]], float, DecodeEvents | None], Awaitable[None]]
 _Events = list[Event[Any]]
 
 
@@ -117,10 +120,15 @@ class HistoryReader:
                         self._record_gaps(batch)
                     continue
                 events: list[Event[Any]] = []
+                decode = None
                 with self._scanner.rejecting_malformed(batch, settings):
-                    events, is_whole = self._select(batch)
+                    indices = filter_batch(batch.meta, *self._selection[:3])
+                    del indices[: bisect_left(indices, batch.seen)]
+                    events, is_whole = self._select(batch, indices)
+                    if len(events) == len(indices) > max(1, batch.count // 2):
+                        decode = self._scanner.decoder(batch, array("I", indices))
                 cursor.has_events |= bool(events)
-                await take(events, cursor.progress)
+                await take(events, cursor.progress, decode)
                 if not is_whole:
                     break
                 cursor.advance(offset.stream_offset.seq)
@@ -146,7 +154,7 @@ class HistoryReader:
             self._cursor.has_events = True
             span.after = events[count - 1].time, events[count - 1].id
         span.times = (events[count].time, events[-1].time) if count < len(events) else None
-        await take(events[:count], 1.0)
+        await take(events[:count], 1.0, None)
         return span.times is None
 
     @property
@@ -167,11 +175,9 @@ class HistoryReader:
             )
         return events, unusable, [event for event in events if not event.provisional]
 
-    def _select(self, batch: Batch) -> tuple[list[Event[Any]], bool]:
+    def _select(self, batch: Batch, indices: list[int]) -> tuple[list[Event[Any]], bool]:
         """Return the selected events of a batch that fit into the page, and whether that is all of them."""
         seen = self._cursor.seen
-        indices = filter_batch(batch.meta, *self._selection[:3])
-        del indices[: bisect_left(indices, batch.seen)]
         # One more event than the page takes shows that it is full.
         count = len(indices) if self._events_left is None else self._events_left + 1
         events, unusable, final = self._decode(batch, indices[:count])

@@ -49,6 +49,7 @@ class Scanner:
         self.refusals = refusals
         self.route = route
         self._intake = Intake(route, refusals)
+        self.decoder = self._intake.decoder
         self._timeout_s = timeout_s
         self._timeout = asyncio.Timeout(None)
         #: why events could not be used
