@@ -130,6 +130,13 @@ def test_the_last_windows_of_a_replaced_device_are_not_late_behind_those_of_its_
     assert not run(plan).differences
 
 
+@pytest.mark.parametrize("seed", [6030, 6058], ids=["lookup", "left join"])
+def test_the_waiting_readings_of_a_replaced_device_are_not_late_behind_its_successor(seed: int) -> None:
+    plan = plan_of(seed)
+    assert plan.loss == "replace"
+    assert not run(plan).differences
+
+
 def test_a_replay_keeps_an_idle_origin_until_its_unmatched_readings_have_results() -> None:
     readings = [
         Reading(58, "truck-3", 0, "a", 4, 58),

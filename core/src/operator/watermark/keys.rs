@@ -11,6 +11,7 @@ use crate::gap::Cause;
 use crate::operator::Out;
 use crate::operator::keyed::Key;
 use crate::origin::{BOUNDED, ORDERED, Origin, SHARED, STORE, SUCCESSOR, WRITERS_MAX, WriterId};
+use crate::progress::News;
 
 /// Stands for the origin that a key waits for when it is due.
 pub(super) const READY: u64 = u64::MAX;
@@ -95,18 +96,21 @@ impl Watermarks {
         {
             return entry.state.floor;
         }
+        let writers = self.keys.get(key).map_or(&[][..], |it| &it.state.writers);
+        let owing: Vec<u64> = (writers.iter().copied().filter(|own| self.owes(*own))).collect();
         let known = &mut self.keys.touch(key).state;
         (known.writers).retain(|other| *other < PORTS || origins.get(other).is_some());
         let writer = origins.get(&number).map(|known| known.id.writer());
         if let Some(writer) = writer {
             known.add_source(writer);
         }
-        if known.writers.len() + 2 >= WRITERS_MAX {
+        if known.writers.len() + owing.len() + 2 >= WRITERS_MAX {
             // A key with so many writers waits for all origins.
             number = port;
         }
         let had_no_writer = known.writers.is_empty();
         known.writers.push(number);
+        known.writers.extend(&owing);
         known.output = None;
         let (floor, due) = (known.floor, known.due);
         if number < PORTS {
@@ -127,6 +131,9 @@ impl Watermarks {
             // Until its next result, the later stages let the key wait for all origins.
             self.adopted = Some(key.clone());
         } else if floor != UNKNOWN {
+            if !owing.is_empty() {
+                self.tell(self.merged_id(), News::Writes(key.clone(), floor), out);
+            }
             // The later stages have had results of this key, and would not wait for the new writer.
             self.pass_writer(key, floor, number, out);
         }

@@ -126,7 +126,8 @@ impl Watermarks {
         let id = self.output_of(first).unwrap_or_else(|| self.merged_id());
         let others = writers.iter().filter_map(|own| self.output_of(*own));
         // A result of a join also waits for an input on which its key has no writer.
-        let others = others.chain((slowest < PORTS).then(|| self.merged_id()));
+        let needs_merged = slowest < PORTS || writers.iter().any(|own| self.owes(*own));
+        let others = others.chain(needs_merged.then(|| self.merged_id()));
         // If a join still has a writer on one input, the later stages must not wait for that one alone.
         let has_no_writer = |own: &u64| *own >= PORTS && self.origins.get(own).is_none();
         let is_stand_in = id == self.merged_id() && writers.iter().all(has_no_writer);
@@ -147,7 +148,7 @@ impl Watermarks {
         if has_ended && !self.gaps.is_empty() {
             self.pass_gaps_of(key, out);
         }
-        if id == self.merged_id() || slowest < PORTS {
+        if id == self.merged_id() || needs_merged {
             self.pass_merged(out);
         }
         if self.clock.ports > 1
@@ -231,6 +232,14 @@ impl Watermarks {
         let first = self.holds.range((origin, UNKNOWN, 0)..).next();
         let own = first.filter(|(of, ..)| *of == origin);
         own.map_or(NOTHING, |(_, time, _)| time.saturating_sub(1))
+    }
+
+    /// Whether an origin has ended, but has items that are held or have just been released. Only the merged origin is then
+    /// kept before their times, so the later stages have to wait for it on their keys.
+    pub(super) fn owes(&self, number: u64) -> bool {
+        number >= PORTS
+            && self.output_of(number).is_none()
+            && (self.held_at(number) != NOTHING || self.untold.contains(&number))
     }
 
     /// Pass the progress of an origin on from now on.
