@@ -19,7 +19,7 @@ FIELD = "added_in_the_next_release"
 _RECORDS = {
     "message.heartbeat": ("protocol.records", "Heartbeat"),
     "consumer.changelog": ("consumers.checkpoints.records", "ChangelogRecord"),
-    "control.task": ("voter.store.store_catalog", "TaskRecord"),
+    "control.task": ("voter.store.catalog.store_catalog", "TaskRecord"),
     "call.status.response": ("protocol.report", "Report"),
 }
 #: The writers that now need the mesh's level: their module, their codec, and where they find the level.
@@ -27,7 +27,7 @@ _WRITERS = (
     ("consumers.checkpoints.disk", "CHANGELOG_RECORD", "self._me"),
     ("consumers.failover.changelog", "CHANGELOG_RECORD", "self._log._me"),
     ("consumers.failover.local_copy", "CHANGELOG_RECORD", "self._me"),
-    ("voter.store.consumer_records", "TASK_RECORD", "self._request_work._me"),
+    ("voter.store.consumers.consumer_records", "TASK_RECORD", "self._request_work._me"),
 )
 
 
