@@ -427,6 +427,22 @@ async def test_another_file_with_the_same_first_rows_is_read_from_its_start_with
     assert await follower.settle() == numbers and "replaced" in follower.gaps[0]
 
 
+@pytest.mark.parametrize("shared", [0, 1, 2])
+async def test_one_dated_row_of_the_earlier_file_is_enough_for_a_gap(follower: Follower, shared: int) -> None:
+    def dated(minutes: list[int]) -> str:
+        return "at,number\n" + "".join(f"2026-01-01T00:{minute:02}:00Z,{minute}\n" for minute in minutes)
+
+    path, new = follower.folder / "a.csv", follower.folder / ".new"
+    path.write_text(dated([1, 2, 3]))
+    await follower.open(format="csv", fields={"time": "at", "value": "number"})
+    await follower.poll()
+    minutes = [1, 2][:shared] + [4, 5, 6, 7]
+    new.write_text(dated(minutes))
+    new.replace(path)
+    assert await follower.settle() == minutes
+    assert any("same first rows" in gap for gap in follower.gaps) == bool(shared)
+
+
 async def test_positions_have_no_checksums_before_their_format_level(follower: Follower) -> None:
     (follower.folder / "log").write_text("1\n2\n")
     await follower.open()

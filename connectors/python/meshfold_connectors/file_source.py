@@ -127,6 +127,7 @@ class FileSource:
         ).checked()
         self._decoder = MessageDecoder(fields)
         self._has_ids = "id" in (fields or {})
+        self._has_times = "time" in (fields or {})
         self._key = key
         self._every_s = positive_ns(every, "every") / 1e9
         self._skips_existing = since == "now"
@@ -142,7 +143,7 @@ class FileSource:
         self._offset = setup.offset
         # The clock of a file system is coarser.
         saved = _SAVED.decode(setup.offset) if setup.offset else SavedFiles(time.time_ns() - 10**7)
-        self._tracker = FileTracker(self._pattern, saved, time.monotonic())
+        self._tracker = FileTracker(self._pattern, saved, time.monotonic(), has_times=self._has_times)
         #: by name: the version of a file that ends within a row, and since when it has that version
         self._waiting: dict[str, tuple[object, float]] = {}
         #: by name: the offset of that row, and since when it is incomplete

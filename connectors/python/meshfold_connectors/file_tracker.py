@@ -239,10 +239,12 @@ class FileTracker:
     """The files of one connection. Its methods block, and raise `OSError`.
 
     :param pattern: the pattern of each level of a name
+    :param has_times: whether rows have their own times, so that not even one is equal to another by chance
     """
 
-    def __init__(self, pattern: Sequence[str], saved: SavedFiles, now_s: float) -> None:
+    def __init__(self, pattern: Sequence[str], saved: SavedFiles, now_s: float, *, has_times: bool) -> None:
         self._pattern = pattern
+        self._distinct_rows = 1 if has_times else DISTINCT_LINES
         self._saved = saved
         #: by name, with the least recently modified first
         self.positions = {position.name: position for position in saved.positions}
@@ -459,7 +461,7 @@ class FileTracker:
         if earlier is None:
             return FilePosition(name, entry.status.st_ino)
         header = _line_checksums(file, earlier.rows_at)
-        first_rows = earlier.lines[: len(header) + DISTINCT_LINES * CHECKSUM_BYTES]
+        first_rows = earlier.lines[: len(header) + self._distinct_rows * CHECKSUM_BYTES]
         if len(first_rows) > len(header) and _line_checksums(file, size).startswith(first_rows):
             self.repeated = name
             self._replaced = (
