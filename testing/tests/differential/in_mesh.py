@@ -19,6 +19,7 @@ from meshfold_connectors.gateway.plan import GatewayEnvironment
 from meshfold_connectors.gateway.runner import Gateway
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import pack, unpack
+from meshfold_mesh.durable.reading.gap_detector import REFILL_NS
 from meshfold_security import Header
 from meshfold_testing.mesh import LINK_NODE
 from testing.tests.differential.comparison import Comparison
@@ -139,6 +140,9 @@ class _Run:
             await self._wait_until(plan.link.recovered_s)
         if plan.link or plan.driver == "link":
             await self._finish_rewinds(RECOVERY_S if plan.driver == "link" else CROSSING_S)
+        if plan.loss == "lose":
+            # The wait for a refill ends with the writer's next report, which a jump of days would put off.
+            await self._wait_until(min(plan.close_s, plan.steps[-1].at_s + 2 * REFILL_NS // SECOND))
         await self._wait_until(plan.close_s)
         await self._finish_rewinds(0)
         replay = partial(self._consume, REPLAY, self._input(0, self._mesh), self._mesh)
