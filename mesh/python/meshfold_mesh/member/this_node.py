@@ -81,7 +81,8 @@ class ThisNode:
     @property
     def earlier_runs_end_ns(self) -> int:
         """When this run began, by the present wall clock, which may have been corrected since."""
-        return (self.clock.now_ms() - self.clock.mono_ms() + self.started_mono_ms) * 10**6
+        # Two of the readings are rounded down, and the result must not be too early.
+        return (self.clock.now_ms() - self.clock.mono_ms() + self.started_mono_ms + 2) * 10**6
 
     def apply_format_level(self, graph: Graph) -> None:
         """Let a graph encode its batches and states at this node's format level, also after that changes."""
