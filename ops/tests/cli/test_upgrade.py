@@ -13,6 +13,7 @@ from meshfold_mesh.presence import heartbeats
 from meshfold_mesh.protocol.records import Heartbeat, encode
 from meshfold_mesh.protocol.upgrades import UPGRADE_FINISH, FinishUpgrade
 from meshfold_native import format_level_of
+from meshfold_ops.cli.app import build_app
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +22,7 @@ NEW = OLD + 1
 MODULES = (
     "voter.upgrade_handlers",
     "voter.policy.policy_rules",
-    "sites.format_levels",
+    "sites.forwarding.format_levels",
     "node.introspection.reporter",
 )
 
@@ -33,7 +34,7 @@ def upgrade_all_but(patch: pytest.MonkeyPatch, old: set[str]) -> None:
         return encode(replace(heartbeat, newest_level=OLD if heartbeat.name in old else NEW), level)
 
     # A module that is first imported during the patch would keep the new level.
-    importlib.import_module("meshfold_ops.cli.app")
+    build_app()
     for module in [*(importlib.import_module(f"meshfold_mesh.{name}") for name in MODULES), record_codec]:
         patch.setattr(module, "NEWEST_LEVEL", NEW)
     patch.setattr(heartbeats, "encode", announce)
