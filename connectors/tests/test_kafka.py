@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import (
@@ -130,7 +130,12 @@ class Kafka(Server):
         return await asyncio.to_thread(self._read_all)
 
     async def rejected_event(self) -> tuple[float, str]:
-        return -1.0, "k" * 30_000
+        # A key has at most 4,096 bytes, so the topic needs a lower limit.
+        admin = AdminClient(self.client)
+        limit = ConfigEntry("max.message.bytes", "4000", incremental_operation=AlterConfigOpType.SET)
+        topic = ConfigResource("topic", "numbers", incremental_configs=[limit])
+        await asyncio.wrap_future(admin.incremental_alter_configs([topic])[topic])
+        return -1.0, "k" * 4000
 
 
 class Read(Kafka):
