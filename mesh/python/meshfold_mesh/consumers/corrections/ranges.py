@@ -1,0 +1,77 @@
+"""`Keys` and `Range`: a selection of the events of a route."""
+
+from typing import Final, Literal, NamedTuple
+
+from meshfold_native import Gap, split_key
+
+__all__ = ("ALL_KEYS", "FIRST_NS", "LAST_NS", "Keys", "Range")
+
+#: The times that stand for no limit.
+FIRST_NS: Final = -(2**63)
+LAST_NS: Final = 2**63 - 1
+
+
+class Keys(NamedTuple):
+    """One full key, the keys of a device and of the devices below it, or all keys."""
+
+    scope: Literal["key", "device", "all"]
+    #: the full key or the device
+    text: str | None = None
+
+    @property
+    def device(self) -> str | None:
+        """The device that all of them have."""
+        return split_key(self.text)[0] if self.scope == "key" else self.text
+
+    def has(self, full_key: str | None) -> bool:
+        """Return whether a full key is one of them."""
+        return self.covers(Keys("key", full_key))
+
+    def covers(self, other: Keys) -> bool:
+        """Return whether they include all of the others."""
+        if self.scope == "device":
+            return f"{other.device or ''}/".startswith(f"{self.text}/")
+        return self.scope == "all" or self == other
+
+    def union(self, other: Keys) -> Keys:
+        """Return the smallest selection that has both."""
+        if self.covers(other) or other.covers(self):
+            return self if self.covers(other) else other
+        device = self.device
+        return Keys("device", device) if device is not None and device == other.device else ALL_KEYS
+
+
+ALL_KEYS: Final = Keys("all")
+
+
+class Range(NamedTuple):
+    """The events of some keys from one event time to another, in ns. Both are included."""
+
+    keys: Keys
+    since_ns: int
+    until_ns: int
+
+    @classmethod
+    def of_gap(cls, gap: Gap) -> Range:
+        """Return where the events of a gap may be."""
+        keys = ALL_KEYS
+        if gap.scope == "key":
+            keys = Keys("key", gap.key)
+        elif gap.scope == "device":
+            keys = Keys("device", split_key(gap.key)[0])
+        since_ns = FIRST_NS if gap.since_ns is None else gap.since_ns
+        return cls(keys, since_ns, LAST_NS if gap.until_ns is None else gap.until_ns)
+
+    def has(self, full_key: str | None, time_ns: int) -> bool:
+        """Return whether an event is one of them."""
+        return self.since_ns <= time_ns <= self.until_ns and self.keys.has(full_key)
+
+    def overlaps(self, other: Range) -> bool:
+        """Return whether an event can be in both."""
+        has_time = self.since_ns <= other.until_ns and other.since_ns <= self.until_ns
+        return has_time and (self.keys.covers(other.keys) or other.keys.covers(self.keys))
+
+    def union(self, other: Range) -> Range:
+        """Return the smallest range that has both."""
+        since_ns = min(self.since_ns, other.since_ns)
+        return Range(self.keys.union(other.keys), since_ns, max(self.until_ns, other.until_ns))
