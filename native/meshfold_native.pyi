@@ -125,7 +125,7 @@ class Event[T_co]:
         """
     @property
     def value(self) -> T_co:
-        """The decoded value.
+        """The decoded value. It is None for a withdrawal.
 
         :raises PayloadGone: if only the metadata of the event is available
         :raises DecodeError: if the payload is not valid for the schema
@@ -160,6 +160,27 @@ class Event[T_co]:
     @property
     def provisional(self) -> bool:
         """Whether it is a result of a window that is not final, so that another update of it will follow."""
+    @property
+    def replaces(self) -> str | None:
+        """For a replacement or a withdrawal: the id of the first version of its reading or result.
+
+        All versions have the same device, key and time.
+        """
+    @property
+    def withdrawn(self) -> bool:
+        """Whether it withdraws the versions of `replaces`. It then has no value."""
+    @property
+    def is_correction(self) -> bool:
+        """Whether it is a replacement, a withdrawal, or a new result that overlaps a withdrawn one."""
+    @property
+    def version(self) -> int:
+        """The hybrid timestamp of a replacement or a withdrawal, in ns. It is 0 for a first version.
+
+        Of all versions, the one with the highest `(version, id)` is the current one.
+        """
+    @property
+    def reading_digest(self) -> int | None:
+        """For a reading that was published with an `id`: a hash of that, of 64 bits. Otherwise None."""
     @property
     def result_id(self) -> int | None:
         """For the result of a window: a number of 64 bits that all its updates share. Otherwise None.
@@ -1009,6 +1030,20 @@ def batch_events[T](
     indices: Sequence[int] | None = None,
 ) -> list[Event[T]]: ...
 def batch_intervals(meta: bytes, gap_ns: int, count: int) -> list[tuple[int, int]]: ...
+def publish_revisions[T](
+    graph: GraphBase,
+    r: Route[T],
+    changes: Sequence[
+        tuple[
+            Literal["addition", "overlap", "replacement", "withdrawal"], Event[Any], Event[Any] | str | None
+        ]
+    ],
+    taints: Iterable[str],
+) -> list[Event[T]]: ...
+def publish_withdrawal[T](graph: GraphBase, r: Route[T], **given: Any) -> Event[T]: ...
+def batch_corrections(meta: bytes) -> list[tuple[int, int]]: ...
+def batch_readings(meta: bytes) -> list[int]: ...
+def correction_indices(events: list[Event[Any]]) -> list[int]: ...
 def batch_times(meta: bytes) -> tuple[int, int, int, int]: ...
 def batch_order(meta: bytes, since_ns: int) -> tuple[int, int, bool] | None: ...
 def batch_keys(meta: bytes) -> tuple[list[str | None], list[int]]: ...

@@ -12,6 +12,7 @@ use crate::origin::{
     SUCCESSOR, WRITERS_MAX,
 };
 use crate::payload::Payload;
+use crate::revision::{Revision, Version};
 use crate::rows::Events;
 use crate::taint;
 use crate::text::fitted;
@@ -50,7 +51,13 @@ const PROVISIONAL: u64 = 131_072;
 const HAS_TRACE_STATE: u64 = 262_144;
 const UNPROVEN: u64 = 524_288;
 const HAS_WINDOW: u64 = 1_048_576;
-const HAS_ALL: u64 = 2_097_151;
+const HAS_READING: u64 = 2_097_152;
+/// Two bits say which kind of correction an event is.
+const CORRECTION: u64 = WITHDRAWAL;
+const OVERLAP: u64 = 4_194_304;
+const REPLACEMENT: u64 = 8_388_608;
+const WITHDRAWAL: u64 = OVERLAP | REPLACEMENT;
+const HAS_ALL: u64 = 16_777_215;
 /// The fields of `Extra` that come before the taints.
 const HAS_EXTRA: u64 = HAS_TAINTS - 1;
 
@@ -98,7 +105,7 @@ pub fn encode_meta(parts: &[impl Events], level: FormatLevel) -> Vec<u8> {
     let mut previous = Times::default();
     for part in parts {
         part.each(|event, _| {
-            encode_event(&mut meta, event, previous);
+            encode_event(&mut meta, event, previous, level);
             previous = Times::of(event);
         });
     }
@@ -123,7 +130,7 @@ pub fn edit_meta(meta: &[u8], mut edit: impl FnMut(&mut Event)) -> Result<Vec<u8
         decode_event(&mut m, &mut event, read)?;
         read = Times::of(&event);
         edit(&mut event);
-        encode_event(&mut out, &event, written);
+        encode_event(&mut out, &event, written, level_of(meta));
         written = Times::of(&event);
         extra = event.extra;
     }
@@ -181,7 +188,7 @@ impl Times {
     }
 }
 
-fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
+fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times, level: FormatLevel) {
     if e.extra.is_none() && e.taints == 0 && !e.sampled {
         // Most events have no more fields.
         put(out, 0);
@@ -215,7 +222,12 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
         | bit(PROVISIONAL, extra.result != 0 && extra.is_provisional)
         | bit(HAS_TRACE_STATE, e.trace_state().is_some())
         | bit(UNPROVEN, extra.is_unproven)
-        | bit(HAS_WINDOW, window_start.is_some());
+        | bit(HAS_WINDOW, window_start.is_some())
+        | bit(
+            HAS_READING,
+            extra.reading != 0 && level >= FormatLevel::CORRECTIONS,
+        )
+        | correction_bits(extra);
     put(out, has);
     put(out, zigzag(e.time.wrapping_sub(previous.device)));
     put(out, zigzag(e.ingest.wrapping_sub(previous.ingest)));
@@ -242,6 +254,30 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times) {
     if let Some(start) = window_start {
         put(out, e.time.abs_diff(start));
     }
+    if has & HAS_READING != 0 {
+        out.extend_from_slice(&extra.reading.to_be_bytes());
+    }
+    if let Some(version) = e.version() {
+        put_id(out, &version.first);
+        put(out, version.stamp);
+    }
+}
+
+/// They do not depend on the level: a graph below that of corrections has none, and a copy must not lose them.
+fn correction_bits(e: &Extra) -> u64 {
+    match e.revision.as_deref() {
+        None | Some(Revision::Addition) => 0,
+        Some(Revision::Overlap) => OVERLAP,
+        Some(Revision::Replacement(_)) => REPLACEMENT,
+        Some(Revision::Withdrawal(_)) => WITHDRAWAL,
+    }
+}
+
+fn put_id(out: &mut Vec<u8>, id: &EventId) {
+    for tag in [id.producer, id.incarnation, id.route] {
+        out.extend_from_slice(&tag);
+    }
+    put(out, id.seq);
 }
 
 fn encode_extra(out: &mut Vec<u8>, e: &Extra, has: u64) {
@@ -253,10 +289,7 @@ fn encode_extra(out: &mut Vec<u8>, e: &Extra, has: u64) {
         }
     }
     if let Some(id) = e.causality.as_ref().filter(|id| id.seq != 0) {
-        for tag in [id.producer, id.incarnation, id.route] {
-            out.extend_from_slice(&tag);
-        }
-        put(out, id.seq);
+        put_id(out, id);
     }
     for text in [
         &e.clock,
@@ -438,6 +471,9 @@ pub fn decode(
         if let Some(p) = &mut p {
             let size = p.uint()?;
             if size > 0 {
+                if event.is_withdrawal() {
+                    return Err(BatchError("a withdrawal with a payload"));
+                }
                 event.payload = Some(Payload::copy(p.take((size - 1) as usize)?));
             }
         }
@@ -514,6 +550,19 @@ fn decode_event(m: &mut Reader, e: &mut Event, previous: Times) -> Result<(), Ba
         let start = e.time.checked_sub_unsigned(m.uint()?);
         e.set_window_start(start.ok_or(BatchError("start of the window"))?);
     }
+    if has & HAS_READING != 0 {
+        e.extra_mut().reading = u64::from_be_bytes(m.tag()?);
+        if e.reading == 0 {
+            return Err(BatchError("reading id"));
+        }
+    }
+    if has & CORRECTION != 0 {
+        e.extra_mut().revision = Some(Arc::new(match has & CORRECTION {
+            OVERLAP => Revision::Overlap,
+            REPLACEMENT => Revision::Replacement(m.version()?),
+            _ => Revision::Withdrawal(m.version()?),
+        }));
+    }
     Ok(())
 }
 
@@ -528,12 +577,7 @@ fn decode_extra(m: &mut Reader, e: &mut Extra, has: u64) -> Result<(), BatchErro
         e.qos = u8::try_from(m.nonzero()?).map_err(|_| BatchError("QoS class"))?;
     }
     if has & HAS_CAUSALITY != 0 {
-        e.causality = Some(EventId {
-            producer: m.tag()?,
-            incarnation: m.tag()?,
-            route: m.tag()?,
-            seq: m.nonzero()?,
-        });
+        e.causality = Some(m.id()?);
     }
     for (bit, field) in [
         (HAS_CLOCK, &mut e.clock),
@@ -659,6 +703,22 @@ impl<'a> Reader<'a> {
         let mut tag = [0; 8];
         tag.copy_from_slice(self.take(8)?);
         Ok(tag)
+    }
+
+    fn id(&mut self) -> Result<EventId, BatchError> {
+        Ok(EventId {
+            producer: self.tag()?,
+            incarnation: self.tag()?,
+            route: self.tag()?,
+            seq: self.nonzero()?,
+        })
+    }
+
+    fn version(&mut self) -> Result<Version, BatchError> {
+        Ok(Version {
+            first: self.id()?,
+            stamp: self.nonzero()?,
+        })
     }
 
     fn uint(&mut self) -> Result<u64, BatchError> {

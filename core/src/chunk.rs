@@ -632,6 +632,8 @@ impl Chunk {
             is_provisional: false,
             mirror: None,
             is_unproven: false,
+            revision: None,
+            reading: 0,
         };
         let nothing = !derived && causality == own && self.keys.is_none() && self.common.is_usual();
         Event {

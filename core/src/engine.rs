@@ -61,6 +61,7 @@ mod path;
 mod placeholders;
 mod rank;
 mod remote;
+mod revise;
 mod routes;
 mod run;
 mod savepoint;
@@ -120,6 +121,12 @@ pub struct Input {
     pub is_dated: bool,
     /// See `Extra::result`, with whether it is provisional.
     pub result: (u64, bool),
+    /// For a correction: the first id, and the newest timestamp that is known of it. Without a payload, it withdraws.
+    pub replaces: Option<(EventId, u64)>,
+    /// See `Extra::reading`.
+    pub reading: u64,
+    /// The wall-clock time, ns.
+    pub wall: i64,
     /// See `Event::window_start`.
     pub window_start: Option<i64>,
     /// The time of the steady clock, ns.
@@ -288,6 +295,8 @@ pub enum Refused {
     TooLarge(u32, usize),
     /// The event has these taints, which exceed the declared bound of its route.
     Tainted(u64),
+    /// The format level has no corrections.
+    Level,
 }
 
 /// The state machine of a graph.
@@ -363,6 +372,8 @@ pub struct Engine {
     clock: i64,
     /// A lower bound for the next deadline of an operator.
     due: i64,
+    /// The hybrid clock of the versions that this graph makes, ns.
+    version_stamp: u64,
 }
 
 impl Engine {
@@ -415,6 +426,7 @@ impl Engine {
             now: 0,
             clock: i64::MAX,
             due: i64::MAX,
+            version_stamp: 0,
         }
     }
 
@@ -570,6 +582,9 @@ impl Engine {
     ) -> Result<Arc<Event>, Refused> {
         if self.closed {
             return Err(Refused::Closed);
+        }
+        if input.replaces.is_some() {
+            self.check_corrections()?;
         }
         if self.routes[route].owners > 0 && !input.owner {
             return Err(Refused::Owned);

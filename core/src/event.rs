@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::hash::{digest, mix};
 use crate::origin::{BY_DEVICE, BY_KEY, Origin, OriginId};
 use crate::payload::Payload;
+use crate::revision::Revision;
 pub use crate::tag::{NAMELESS, Tag};
 use crate::trace_context::{Link, SpanId, TraceContext};
 
@@ -181,6 +182,12 @@ pub struct Extra {
     pub mirror: Option<Tag>,
     /// Whether it is from a snapshot of another site, and nothing proves that its producer belongs to that site.
     pub is_unproven: bool,
+    /// How it changes the past of its route. No saved state has such an event.
+    #[serde(skip)]
+    pub revision: Option<Arc<Revision>>,
+    /// The digest of the id that its writer has given the reading. Otherwise 0. A saved state does not contain this.
+    #[serde(skip)]
+    pub reading: u64,
 }
 
 static USUAL: Extra = Extra {
@@ -204,6 +211,8 @@ static USUAL: Extra = Extra {
     is_provisional: false,
     mirror: None,
     is_unproven: false,
+    revision: None,
+    reading: 0,
 };
 
 /// Parents as ranges. A single range needs no allocation, because most derived events have one parent.

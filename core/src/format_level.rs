@@ -9,6 +9,8 @@ pub struct FormatLevel(pub u8);
 impl FormatLevel {
     /// The level that all supported releases read.
     pub const FIRST: Self = Self(4);
+    /// The level from which a batch can have corrections and reading ids.
+    pub const CORRECTIONS: Self = Self(5);
     /// Allows every format. It is for bytes that stay in the process, and for graphs outside a mesh.
     pub const UNRESTRICTED: Self = Self(u8::MAX);
 }

@@ -94,6 +94,25 @@ def read_batch(parts: list[bytes]) -> object:
     return fields(*native.batch_events(TEXTS, meta, payload, producer, incarnation, ()))
 
 
+def write_corrections() -> list[bytes]:
+    graph = new_graph()
+    tap = graph.links.tap(TEXTS, capacity=99, own=True)
+    reading: dict[str, Any] = {"key": "key", "time": 7, "_reading": 2**63 + 1}
+    first = graph.publish(TEXTS, "first", **reading)
+    second = graph.publish(TEXTS, "second", **reading | {"_replaces": first})
+    native.publish_revisions(graph, TEXTS, [("withdrawal", second, second), ("overlap", first, None)], ())
+    batch = tap.drain(99, 2**20)
+    assert batch is not None
+    return [batch.meta, batch.payload, batch.producer, batch.incarnation]
+
+
+def read_corrections(parts: list[bytes]) -> object:
+    meta, payload, producer, incarnation = parts
+    names = ("value", "replaces", "withdrawn", "is_correction", "version", "reading_digest")
+    decoded = native.batch_events(TEXTS, meta, payload, producer, incarnation, ())
+    return [[getattr(event, name) for name in names] for event in decoded]
+
+
 def partitions_of_keys() -> list[bytes]:
     """The hash of a key decides which checkpoint has its state."""
     graph = new_graph()
@@ -302,6 +321,7 @@ def values(graph: Graph) -> Any:
 
 SAMPLES: dict[str, Sample] = {
     "batch": Sample(write_batch, read_batch),
+    "corrections": Sample(write_corrections, read_corrections),
     "event": Sample(
         lambda: [native.pack_event(event) for event in events()],
         lambda parts: fields(*(native.unpack_event(TEXTS, part) for part in parts)),

@@ -14,6 +14,7 @@ use crate::convert::{self, id, taint_bits, texts};
 use crate::errors::error;
 use crate::event::Event;
 use crate::keys::full_key;
+use crate::revisions::replaced;
 use crate::values::instant;
 
 /// The keyword arguments of `publish`. `meshfold_core.model.envelope.Envelope` declares their types.
@@ -28,6 +29,7 @@ pub(crate) fn is_empty(given: Given<'_, '_>) -> bool {
 pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResult<Input> {
     let mut input = Input {
         time: now.wall,
+        wall: now.wall,
         ingest: now.steady,
         ..Input::default()
     };
@@ -50,8 +52,10 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
             "key" => input.key = Some(text(&name, &value)?),
             "device" => device = Some(convert::text(&value, &name)?.to_owned()),
             "parents" => set_parents(&mut input, &value)?,
-            // These are not public: only consumers pass them.
+            // These are not public: only consumers and the writers of readings pass them.
             "_result" => input.result = of(&name, &value)?,
+            "_replaces" => input.replaces = Some(replaced(&value)?),
+            "_reading" => input.reading = of(&name, &value)?,
             "_window_start" => input.window_start = Some(of(&name, &value)?),
             "_parent_ranges" => set_parent_ranges(&mut input, &value)?,
             "_inherited" => add_inherited(&mut input, &value)?,

@@ -120,6 +120,9 @@ impl Event {
         }
         let route = self.route.get();
         let Some(payload) = &self.inner.payload else {
+            if self.inner.is_withdrawal() {
+                return Ok(py.None());
+            }
             if let Some(fetcher) = &self.fetcher {
                 let plain = Self::with_value(self.inner.clone(), self.route(py), None);
                 let value = fetcher.call_method1(py, "fetch", (plain,))?;
@@ -174,6 +177,26 @@ impl Event {
     #[getter]
     fn provisional(&self) -> bool {
         self.inner.is_provisional
+    }
+    #[getter]
+    fn replaces(&self) -> Option<String> {
+        self.inner.version().map(|it| id_text(&it.first))
+    }
+    #[getter]
+    fn withdrawn(&self) -> bool {
+        self.inner.is_withdrawal()
+    }
+    #[getter]
+    fn is_correction(&self) -> bool {
+        self.inner.is_correction()
+    }
+    #[getter]
+    fn version(&self) -> u64 {
+        self.inner.version().map_or(0, |it| it.stamp)
+    }
+    #[getter]
+    fn reading_digest(&self) -> Option<u64> {
+        Some(self.inner.reading).filter(|digest| *digest != 0)
     }
     #[getter]
     fn result_id(&self) -> Option<u64> {
@@ -301,6 +324,8 @@ impl Event {
             self.inner.seq,
             if self.inner.is_provisional {
                 " provisional"
+            } else if self.inner.is_withdrawal() {
+                " withdrawn"
             } else {
                 ""
             }

@@ -46,6 +46,7 @@ mod records;
 mod replay;
 mod reports;
 mod retained;
+mod revisions;
 mod route;
 mod rows;
 mod run;
@@ -175,6 +176,11 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::retained::{
         keys_evicted, newest, newest_in_batch, pack_newest, retain, retention_of, unpack_retained,
+    };
+    #[pymodule_export]
+    use crate::revisions::{
+        batch_corrections, batch_readings, correction_indices, publish_revisions,
+        publish_withdrawal,
     };
     #[pymodule_export]
     use crate::route::RouteBase;

@@ -97,6 +97,11 @@ impl GraphBase {
                     return Err(error(py, "WiringError", &what, fix, ("item", text)));
                 }
                 Refused::Tainted(above) => return Err(tainted(py, text, above)),
+                Refused::Level => {
+                    let what = format!("a correction on {text} needs format level 5");
+                    let fix = "raise the level with `meshfold upgrade finish`";
+                    return Err(error(py, "WiringError", &what, fix, ("item", text)));
+                }
                 Refused::Batch(why) => {
                     let what = format!("not a batch: {}", why.0);
                     return Err(error(py, "DecodeError", &what, "", ("reason", "batch")));

@@ -5,10 +5,10 @@
 use std::borrow::Cow;
 
 use super::{
-    BatchError, HAS_ALL, HAS_CAUSALITY, HAS_CLOCK, HAS_CORRELATION, HAS_EPOCH, HAS_GUARDS, HAS_KEY,
-    HAS_LABELS, HAS_LOGICAL, HAS_OPERATOR, HAS_ORIGIN, HAS_PARENTS, HAS_QOS, HAS_REF, HAS_RESULT,
-    HAS_TAINTS, HAS_TRACE, HAS_TRACE_STATE, HAS_WINDOW, Reader, SAMPLED, Times, decode_event,
-    payloads, unzigzag,
+    BatchError, CORRECTION, HAS_ALL, HAS_CAUSALITY, HAS_CLOCK, HAS_CORRELATION, HAS_EPOCH,
+    HAS_GUARDS, HAS_KEY, HAS_LABELS, HAS_LOGICAL, HAS_OPERATOR, HAS_ORIGIN, HAS_PARENTS, HAS_QOS,
+    HAS_READING, HAS_REF, HAS_RESULT, HAS_TAINTS, HAS_TRACE, HAS_TRACE_STATE, HAS_WINDOW,
+    REPLACEMENT, Reader, SAMPLED, Times, decode_event, payloads, unzigzag,
 };
 use crate::event::{Event, Tag};
 use crate::payload::Payload;
@@ -28,9 +28,22 @@ pub struct Row<'a> {
     pub sampled: bool,
     /// Its taints.
     pub taints: u64,
+    has: u64,
     seq: u64,
     record: &'a [u8],
     previous: Times,
+}
+
+impl Row<'_> {
+    /// See `Event::is_correction`.
+    pub fn is_correction(&self) -> bool {
+        self.has & CORRECTION != 0
+    }
+
+    /// Whether it has `Extra::reading`.
+    pub fn has_reading_id(&self) -> bool {
+        self.has & HAS_READING != 0
+    }
 }
 
 /// Call `visit` for each event of a metadata section. There is at least one.
@@ -57,6 +70,7 @@ pub fn each<'a>(meta: &'a [u8], mut visit: impl FnMut(Row<'a>)) -> Result<(), Ba
             key,
             sampled: has & SAMPLED != 0,
             taints,
+            has,
             seq,
             record,
             previous,
@@ -91,10 +105,10 @@ pub fn decode_at(
             producer,
             incarnation,
             seq: row.seq,
-            payload,
             ..Event::default()
         };
         decode_event(&mut Reader { rest: row.record }, &mut event, row.previous)?;
+        event.payload = payload.filter(|_| !event.is_withdrawal());
         Ok(event)
     };
     rows.into_iter().map(decode).collect()
@@ -147,6 +161,10 @@ fn key_among_fields<'a>(
     skip_texts(m, present(HAS_TRACE_STATE))?;
     if has & HAS_WINDOW != 0 {
         m.uint()?;
+    }
+    m.take(8 * present(HAS_READING) as usize)?;
+    if has & REPLACEMENT != 0 {
+        m.version()?;
     }
     Ok(key)
 }

@@ -10,6 +10,7 @@ use crate::item::Item;
 use crate::origin::{BY_DEVICE, Origin};
 use crate::payload::Payload;
 use crate::registry::LINEAGE_TRUNCATED;
+use crate::revision::Revision;
 use crate::taint;
 use crate::value::Value;
 
@@ -41,6 +42,14 @@ impl Engine {
         {
             origin.flags = BY_DEVICE;
         }
+        let revision = input.replaces.map(|(first, known)| {
+            let version = self.next_version(first, known, input.wall);
+            Arc::new(if input.payload.is_none() && input.payload_ref.is_none() {
+                Revision::Withdrawal(version)
+            } else {
+                Revision::Replacement(version)
+            })
+        });
         let mut event = Event {
             route: own.route,
             producer: own.producer,
@@ -73,6 +82,8 @@ impl Engine {
                 is_provisional: input.result.0 != 0 && input.result.1,
                 mirror: None,
                 is_unproven: false,
+                revision,
+                reading: input.reading,
             }
             .held(),
         };
@@ -177,6 +188,8 @@ impl Engine {
                 is_provisional: item.is_provisional,
                 mirror: None,
                 is_unproven: false,
+                revision: None,
+                reading: 0,
             })),
         })
     }

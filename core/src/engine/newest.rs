@@ -168,6 +168,23 @@ impl Route {
         }
     }
 
+    /// Return whether the newest event of a key meets a condition. If so, the table no longer has it.
+    pub(super) fn forget_newest(
+        &mut self,
+        key: Option<&Arc<str>>,
+        condition: impl Fn(&Event) -> bool,
+    ) -> bool {
+        let is_met = self.newest_of(key).is_some_and(|event| condition(event));
+        if is_met
+            && let Some(newest) = &mut self.newest
+            && let Some(before) = newest.by_key.remove(&key.cloned())
+        {
+            newest.bytes -= size(&before.1);
+            newest.replaced(key, Some(before));
+        }
+        is_met
+    }
+
     /// Whether the route already has this event of a remote producer, or a newer one of the same key.
     pub(super) fn supersedes(&self, event: &Event) -> bool {
         let Some(known) = self.newest_of(event.key.as_ref()) else {

@@ -248,7 +248,8 @@ impl Engine {
             return Ok(receipt);
         }
         let intake = Intake::Events(incoming.waiting.len());
-        let as_run = self.path_of(route, intake, self.now) != Path::Queue;
+        let as_run = self.path_of(route, intake, self.now) != Path::Queue
+            && !incoming.waiting.iter().any(Event::is_correction);
         let (mut made, retained) = (Vec::new(), incoming.retained);
         while let Some(next) = incoming.next(&mut self.routes[route].tracks[track]) {
             let (seq, bytes) = (next.seq, size(next));

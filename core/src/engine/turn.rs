@@ -252,6 +252,9 @@ impl Engine {
     #[inline]
     pub(super) fn hand_out(&mut self, route: usize, event: &Arc<Event>) {
         self.now = self.now.max(event.ingest);
+        if event.revision.is_some() {
+            return self.hand_out_revision(route, event);
+        }
         let r = &mut self.routes[route];
         r.keep(event);
         for place in 0..r.edges.len() {

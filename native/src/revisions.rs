@@ -1,0 +1,133 @@
+//! Publishes revisions, and finds the corrections among events. See `meshfold_core::revision`.
+
+#![allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+
+use meshfold_core::batch::scan;
+use meshfold_core::event::EventId;
+use meshfold_core::revision::Revision;
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyList, PyTuple};
+
+use crate::convert::{id, taint_bits};
+use crate::envelope;
+use crate::event::Event;
+use crate::event_lists::invalid;
+use crate::graph::GraphBase;
+use crate::route::RouteBase;
+use crate::turn::Full;
+
+/// Return the first id and the timestamp of a version, which is an event, a first id, or both as a pair.
+pub(crate) fn replaced(version: &Bound<'_, PyAny>) -> PyResult<(EventId, u64)> {
+    if let Ok(pair) = version.cast::<PyTuple>() {
+        return Ok((id(&pair.get_item(0)?)?, pair.get_item(1)?.extract()?));
+    }
+    let Ok(event) = version.cast::<Event>() else {
+        return Ok((id(version)?, 0));
+    };
+    let event = &event.get().inner;
+    Ok((event.first_id(), event.version().map_or(0, |it| it.stamp)))
+}
+
+/// Publish copies of events for the taps of a route, each given as (kind, event, the version that it replaces).
+#[pyfunction]
+pub(crate) fn publish_revisions(
+    graph: &GraphBase,
+    r: &Bound<'_, RouteBase>,
+    changes: Vec<(String, PyRef<'_, Event>, Bound<'_, PyAny>)>,
+    taints: &Bound<'_, PyAny>,
+) -> PyResult<Vec<Event>> {
+    let py = r.py();
+    let taints = taint_bits(py, taints)?;
+    let (index, now) = (graph.index(py, r)?, graph.clock.now(py)?);
+    let version = |of: &Bound<'_, PyAny>| -> PyResult<_> {
+        let (first, known) = replaced(of)?;
+        Ok(graph.state().engine.next_version(first, known, now.wall))
+    };
+    let mut revisions = Vec::with_capacity(changes.len());
+    for (kind, event, of) in &changes {
+        let revision = match (kind.as_str(), of.is_none()) {
+            ("addition", true) => Revision::Addition,
+            ("overlap", true) => Revision::Overlap,
+            ("replacement", false) => Revision::Replacement(version(of)?),
+            ("withdrawal", false) => Revision::Withdrawal(version(of)?),
+            _ => return Err(PyValueError::new_err(format!("not a revision: {kind}"))),
+        };
+        revisions.push((&event.inner, revision));
+    }
+    let mut made = Vec::with_capacity(revisions.len());
+    while made.len() < revisions.len() {
+        graph.submit(py, &r.get().text, Full::Wait, |engine| {
+            engine.read_clocks(now);
+            let before = made.len();
+            for (event, revision) in &revisions[before..] {
+                match engine.publish_revision(index, event, *revision, (taints, now.steady)) {
+                    Ok(event) => made.push(event),
+                    // The turn makes room for the rest.
+                    Err(_) if made.len() > before => break,
+                    Err(refused) => return Err(refused),
+                }
+            }
+            Ok(())
+        })?;
+    }
+    let wrap = |event| Event::new(event, r.clone().unbind());
+    Ok(made.into_iter().map(wrap).collect())
+}
+
+/// Publish a withdrawal of the version `_replaces` of the envelope.
+#[pyfunction]
+#[pyo3(signature = (graph, r, **given))]
+pub(crate) fn publish_withdrawal(
+    graph: &GraphBase,
+    r: &Bound<'_, RouteBase>,
+    given: Option<&Bound<'_, PyDict>>,
+) -> PyResult<Event> {
+    let py = r.py();
+    let (index, now) = (graph.index(py, r)?, graph.clock.now(py)?);
+    let mut input = envelope::input(py, given, now)?;
+    let mut made = None;
+    graph.submit(py, &r.get().text, Full::Wait, |engine| {
+        engine.read_clocks(now);
+        made = Some(engine.publish_taking(index, &mut input)?);
+        Ok(())
+    })?;
+    let made = made.ok_or_else(|| PyValueError::new_err("not published"))?;
+    Ok(Event::new(made, r.clone().unbind()))
+}
+
+/// Return the index and the time of each correction in a metadata section.
+#[pyfunction]
+pub(crate) fn batch_corrections(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<(usize, i64)>> {
+    let mut found = Vec::new();
+    scan::each(meta, |row| {
+        found.extend(row.is_correction().then_some((row.index, row.time)));
+    })
+    .map_err(|_| invalid(py))?;
+    Ok(found)
+}
+
+/// Return the indices of the events in a metadata section that have a reading id.
+#[pyfunction]
+pub(crate) fn batch_readings(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<usize>> {
+    let mut found = Vec::new();
+    scan::each(meta, |row| {
+        found.extend(row.has_reading_id().then_some(row.index));
+    })
+    .map_err(|_| invalid(py))?;
+    Ok(found)
+}
+
+/// Return the indices of the corrections among events.
+#[pyfunction]
+pub(crate) fn correction_indices(events: &Bound<'_, PyList>) -> PyResult<Vec<usize>> {
+    let mut found = Vec::new();
+    for (index, event) in events.iter().enumerate() {
+        let is_correction = event.cast::<Event>()?.get().inner.is_correction();
+        found.extend(is_correction.then_some(index));
+    }
+    Ok(found)
+}
