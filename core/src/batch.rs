@@ -57,7 +57,8 @@ const CORRECTION: u64 = WITHDRAWAL;
 const OVERLAP: u64 = 4_194_304;
 const REPLACEMENT: u64 = 8_388_608;
 const WITHDRAWAL: u64 = OVERLAP | REPLACEMENT;
-const HAS_ALL: u64 = 16_777_215;
+const ADDITION: u64 = 16_777_216;
+const HAS_ALL: u64 = 33_554_431;
 /// The fields of `Extra` that come before the taints.
 const HAS_EXTRA: u64 = HAS_TAINTS - 1;
 
@@ -227,7 +228,7 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times, level: FormatLeve
             HAS_READING,
             extra.reading != 0 && level >= FormatLevel::CORRECTIONS,
         )
-        | correction_bits(extra);
+        | revision_bits(extra, level);
     put(out, has);
     put(out, zigzag(e.time.wrapping_sub(previous.device)));
     put(out, zigzag(e.ingest.wrapping_sub(previous.ingest)));
@@ -263,9 +264,10 @@ fn encode_event(out: &mut Vec<u8>, e: &Event, previous: Times, level: FormatLeve
     }
 }
 
-/// They do not depend on the level: a graph below that of corrections has none, and a copy must not lose them.
-fn correction_bits(e: &Extra) -> u64 {
+/// A correction is written at any level: a graph below level 5 has none, and a copy must not lose one.
+fn revision_bits(e: &Extra, level: FormatLevel) -> u64 {
     match e.revision.as_deref() {
+        Some(Revision::Addition) if level >= FormatLevel::CORRECTIONS => ADDITION,
         None | Some(Revision::Addition) => 0,
         Some(Revision::Overlap) => OVERLAP,
         Some(Revision::Replacement(_)) => REPLACEMENT,
@@ -556,11 +558,13 @@ fn decode_event(m: &mut Reader, e: &mut Event, previous: Times) -> Result<(), Ba
             return Err(BatchError("reading id"));
         }
     }
-    if has & CORRECTION != 0 {
-        e.extra_mut().revision = Some(Arc::new(match has & CORRECTION {
+    if has & (CORRECTION | ADDITION) != 0 {
+        e.extra_mut().revision = Some(Arc::new(match has & (CORRECTION | ADDITION) {
+            ADDITION => Revision::Addition,
             OVERLAP => Revision::Overlap,
             REPLACEMENT => Revision::Replacement(m.version()?),
-            _ => Revision::Withdrawal(m.version()?),
+            WITHDRAWAL => Revision::Withdrawal(m.version()?),
+            _ => return Err(BatchError("an addition that is a correction")),
         }));
     }
     Ok(())

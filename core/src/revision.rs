@@ -1,7 +1,7 @@
 //! Revisions: events that change what a route had for an earlier time.
 //!
 //! The content of a route is the newest version of each first id, unless that is a withdrawal. A version carries its
-//! own timestamp, so that holds in any order of arrival. Only taps get revisions: operators are append-only.
+//! own timestamp, so that holds in any order of arrival. Only taps get corrections: operators are append-only.
 
 use crate::event::{Event, EventId};
 
@@ -17,7 +17,7 @@ pub struct Version {
 /// How an event changes the past of its route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Revision {
-    /// A result that was missing. In a batch, it is an ordinary event.
+    /// A result that was missing. Outside the graph that publishes it, all readers get it.
     Addition,
     /// A first version that overlaps a withdrawn result.
     Overlap,

@@ -57,7 +57,7 @@ def test_copies_of_results_keep_their_fields_and_get_the_numbers_of_the_route():
         result = other.publish(HOURS, 14.0, _result=(5, True), _window_start=0, **fields)
     with mf.Graph() as graph:
         tap = graph.links.tap(HOURS, own=True)
-        stored = graph.publish(HOURS, 10.0)
+        stored = graph.publish(HOURS, 10.0, _result=(6, False))
         seen = []
         graph.observe(HOURS, seen.append)
         seen.clear()
@@ -66,15 +66,17 @@ def test_copies_of_results_keep_their_fields_and_get_the_numbers_of_the_route():
         native.publish_revisions(graph, HOURS, changes, ["STATE_RECOMPUTED"])
         events = decoded(HOURS, tap)[1][1:]
     assert not seen
+    assert [event.result_id for event in events] == [5, 5, 6, 5]
     assert [(e.seq, e.value, e.replaces, e.is_correction) for e in events] == [
         (2, 14.0, None, False),
         (3, 14.0, None, True),
         (4, 14.0, stored.id, True),
         (5, None, stored.id, True),
     ]
+    assert native.correction_indices(events, additions=True) == [0, 1, 2, 3]
     for event in events:
         assert (event.full_key, event.window_start, event.window_end) == (("d", "a"), 0, 10)
-        assert (event.result_id, event.provisional, event.parents) == (5, False, [cause.id])
+        assert (event.provisional, event.parents, event.is_revision) == (False, [cause.id], True)
         assert set(event.taints) == {"TIME_ESTIMATED", "STATE_RECOMPUTED"}
 
 
@@ -82,12 +84,13 @@ def test_a_correction_from_another_graph_enters_no_operator():
     with mf.Graph() as writer, mf.Graph() as reader:
         tap = writer.links.tap(KWH)
         writer.publish(KWH, 5.0, time=7, _replaces=writer.publish(KWH, 4.0, time=7))
+        native.publish_revisions(writer, KWH, [("addition", reader.publish(HOURS, 6.0), None)], ())
         batch = tap.drain(99, 2**20)
         seen = []
         reader.pipe(KWH).map(lambda value: seen.append(value) or value).into(HOURS)
         inlet = reader.links.inlet(KWH)
         inlet.push(batch.meta, batch.payload, producer=batch.producer, incarnation=batch.incarnation)
-        assert seen == [4.0]
+        assert seen == [4.0, 6.0]
 
 
 def test_level_4_refuses_corrections_and_omits_reading_ids():

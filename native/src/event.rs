@@ -191,6 +191,10 @@ impl Event {
         self.inner.is_correction()
     }
     #[getter]
+    fn is_revision(&self) -> bool {
+        self.inner.revision.is_some()
+    }
+    #[getter]
     fn version(&self) -> u64 {
         self.inner.version().map_or(0, |it| it.stamp)
     }

@@ -56,7 +56,13 @@ pub(crate) fn publish_revisions(
             ("withdrawal", false) => Revision::Withdrawal(version(of)?),
             _ => return Err(PyValueError::new_err(format!("not a revision: {kind}"))),
         };
-        revisions.push((&event.inner, revision));
+        let mut event = event.inner.clone();
+        if let Ok(stored) = of.cast::<Event>()
+            && stored.get().inner.result != event.result
+        {
+            event.extra_mut().result = stored.get().inner.result;
+        }
+        revisions.push((event, revision));
     }
     let mut made = Vec::with_capacity(revisions.len());
     while made.len() < revisions.len() {
@@ -121,13 +127,19 @@ pub(crate) fn batch_readings(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<usize>
     Ok(found)
 }
 
-/// Return the indices of the corrections among events.
+/// Return the indices of the corrections among events, or with `additions` of all revisions.
 #[pyfunction]
-pub(crate) fn correction_indices(events: &Bound<'_, PyList>) -> PyResult<Vec<usize>> {
+#[pyo3(signature = (events, additions = false))]
+pub(crate) fn correction_indices(
+    events: &Bound<'_, PyList>,
+    additions: bool,
+) -> PyResult<Vec<usize>> {
     let mut found = Vec::new();
     for (index, event) in events.iter().enumerate() {
-        let is_correction = event.cast::<Event>()?.get().inner.is_correction();
-        found.extend(is_correction.then_some(index));
+        let event = &event.cast::<Event>()?.get().inner;
+        if event.revision.is_some() && (additions || event.is_correction()) {
+            found.push(index);
+        }
     }
     Ok(found)
 }

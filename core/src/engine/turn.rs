@@ -252,7 +252,7 @@ impl Engine {
     #[inline]
     pub(super) fn hand_out(&mut self, route: usize, event: &Arc<Event>) {
         self.now = self.now.max(event.ingest);
-        if event.revision.is_some() {
+        if event.revision.is_some() && (event.seq_link == 0 || event.is_correction()) {
             return self.hand_out_revision(route, event);
         }
         let r = &mut self.routes[route];
