@@ -1,14 +1,24 @@
 """Three NATS servers as a cluster on this machine, in place of the one server of a local mesh."""
 
+import asyncio
 import contextlib
+import json
 import socket
 from collections.abc import Generator
+from typing import Any, Final
 
+from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.node.local_mesh import LocalMesh
+from meshfold_mesh.node.node import Node
+from meshfold_mesh.protocol.streams import DEFAULT_STREAM
 from meshfold_mesh.transport.broker.server import EmbeddedServer
 
-__all__ = ("clustered",)
+__all__ = ("clustered", "stream_info")
+
+#: Seconds after which a cluster must have elected its leaders, and after which a request counts as dropped.
+ELECTED_S: Final = 60.0
+DROPPED_S: Final = 2.0
 
 
 @contextlib.contextmanager
@@ -39,3 +49,20 @@ def clustered(mesh: LocalMesh, *, keeps_folder: bool = False) -> Generator[dict[
             stack.callback(servers[name].stop)
         mesh.announce(",".join(server.url for server in servers.values()))
         yield servers
+
+
+async def stream_info(voter: Node, alias: str = DEFAULT_STREAM) -> dict[str, Any]:
+    """Return what JetStream says about a stream, as soon as both that and the cluster have a leader.
+
+    During an election, a cluster rejects requests or drops them.
+    """
+    async with asyncio.timeout(ELECTED_S):
+        while True:
+            with contextlib.suppress(MeshfoldError):
+                store = await voter.admin.store()
+                subject = f"$JS.API.STREAM.INFO.{store.other_streams.get(alias, store).stream}"
+                response = await voter.diagnostics.transport.request(subject, b"", timeout_s=DROPPED_S)
+                info: dict[str, Any] = json.loads(response.data)
+                if info.get("cluster", {}).get("leader"):
+                    return info
+            await asyncio.sleep(0.05)

@@ -8,7 +8,6 @@ stream accepts again.
 
 import asyncio
 import contextlib
-import json
 import os
 import signal
 import tempfile
@@ -20,7 +19,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from benchmarks.cluster import clustered
+from benchmarks.cluster import clustered, stream_info
 from benchmarks.reference import SYNC_INTERVAL, Measurement
 from meshfold.core import Action, Graph, Schema, mean, route
 from meshfold.core.errors import MeshfoldError
@@ -29,8 +28,6 @@ from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.store import DURABLE_STORE
 from meshfold_mesh.transport.broker.server import EmbeddedServer
 
 if TYPE_CHECKING:
@@ -71,9 +68,7 @@ def _freeze(node: Node, stack: ExitStack) -> float:
 
 
 async def _leader(hub: Node) -> str:
-    stream = (await hub.admin.query(DURABLE_STORE, NOTHING, node=hub.name)).stream
-    info = await hub.diagnostics.transport.request(f"$JS.API.STREAM.INFO.{stream}", b"", timeout_s=WAIT_S)
-    return str(json.loads(info.data)["cluster"]["leader"])
+    return str((await stream_info(hub))["cluster"]["leader"])
 
 
 async def _first_write(hub: Node) -> float:

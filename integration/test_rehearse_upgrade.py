@@ -135,7 +135,12 @@ class Deployment:
         self._stack.callback(site.stop)
         for name, machine in site.machines.items():
             self._add(Service(name, site, machine, (*RUN, "--name", name)))
-        wait_for(lambda: site.control().get("leader"), site.logs)
+        wait_for(
+            lambda: any(
+                row["leader"] for row in site.status().get("groups", ()) if row["group"] == "control"
+            ),
+            site.logs,
+        )
         (site.home.folder / "rules.toml").write_text(rules)
         site.home.ask("rules", "apply", "rules.toml", *CONTEXT)
         return site

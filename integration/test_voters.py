@@ -24,7 +24,7 @@ def voters(tmp_path: Path) -> Iterator[Voters]:
 
 
 def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(voters: Voters) -> None:
-    before = voters.control()
+    before = wait_for(voters.settled, voters.logs)
     assert sorted(before["voters"]) == list(NAMES)
     doctor = {
         row["name"]: row
@@ -34,12 +34,12 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
     assert "the server's permissions follow the grants" in doctor["permissions"]["detail"]
 
     voters.kill(before["leader"])
-    wait_for(voters.settled, voters.logs)
-    after = voters.control()
+    after = wait_for(voters.settled, voters.logs)
     assert after["leader"] != before["leader"] and after["term"] > before["term"]
     rotated = voters.home.ask("key", "rotate", ">", "--context", "node/context.json")
     assert rotated["epoch"] == 1
-    wait_for(lambda: f"voter {before['leader']} does not respond" in voters.status()["problems"], voters.logs)
+    problem = f"voter {before['leader']} does not respond"
+    wait_for(lambda: problem in voters.status().get("problems", ()), voters.logs)
 
     voters.kill(after["leader"])
     refused = voters.home.meshfold("key", "rotate", ">", "--context", "node/context.json")
@@ -49,7 +49,7 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
     voters.start(before["leader"])
     assert voters.home.ask("key", "rotate", ">", "--context", "node/context.json")["epoch"] == 2
     voters.start(after["leader"])
-    wait_for(lambda: not [one for one in voters.status()["problems"] if "voter" in one], voters.logs)
+    wait_for(lambda: "voter" not in str(voters.status().get("problems", "no voter answers")), voters.logs)
 
 
 def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Path) -> None:
@@ -86,7 +86,8 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
             assert first.ask("voter", "add", name, *key)["grace_s"] == 7200
         kill("hub-1")
         start("hub-4", second)
-        assert responding(second.ask("voter", "ls")) == {"hub-1": False, "hub-2": True, "hub-3": True}
+        expected = {"hub-1": False, "hub-2": True, "hub-3": True}
+        wait_for(lambda: responding(second.ask("voter", "ls")) == expected, second.logs)
         assert [row["state"] for row in second.ask("node", "invite", "--list")["invites"]] == ["used"] * 3
         second.ask("grant", "issue", "hub-4", "edge/host/cpu", "--action", "DEBUG_READ")
         assert set(responding(second.ask("voter", "replace", "hub-1", "hub-4", *key))) == {

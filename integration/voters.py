@@ -55,16 +55,12 @@ class Voters:
         answer = self.home.meshfold("status", "--context", "node/context.json", "--json")
         return dict(json.loads(answer.stdout)) if answer.stdout else {}
 
-    def control(self) -> dict[str, Any]:
-        """Return the row of the control log in `status`."""
-        rows = self.status().get("groups", [])
-        return next((dict(row) for row in rows if row["group"] == "control"), {})
-
-    def settled(self) -> bool:
-        """Return whether all running voters are visible and one of them leads."""
+    def settled(self) -> dict[str, Any] | None:
+        """Return the row of the control log in `status`, if all running voters are visible and one leads."""
         found = self.status()
         here = {node["name"] for node in found.get("nodes", [])}
-        return set(self.running) <= here and self.control().get("leader") in self.running
+        control = next((dict(row) for row in found.get("groups", []) if row["group"] == "control"), {})
+        return control if set(self.running) <= here and control.get("leader") in self.running else None
 
     def stop(self) -> None:
         """Stop all processes."""

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from benchmarks.cluster import clustered
+from benchmarks.cluster import clustered, stream_info
 from benchmarks.takeover import takeover
 from mesh.tests.support.forked_command import run_forked
 from mesh.tests.support.node_parts import parts_of
@@ -486,7 +486,7 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
             shared = edge.bridge.share(COUNTS)
             consume(hub, seen)
             await store(edge, shared, range(10))
-            info = await api(hub, "INFO")
+            info = await stream_info(hub)
             assert info["config"]["num_replicas"] == 3
             os.killpg(servers[info["cluster"]["leader"]].pid, signal.SIGKILL)
             await store(edge, shared, range(10, 20))

@@ -1,7 +1,6 @@
 """Two fleets in two streams, on a real cluster of three servers."""
 
 import asyncio
-import json
 import os
 import signal
 from typing import Any
@@ -9,12 +8,13 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from benchmarks.cluster import clustered
+from benchmarks.cluster import clustered, stream_info
 from mesh.tests.support.storing import consume, eventually, read_all, values
-from mesh.tests.support.waiting import WAIT_S
+from mesh.tests.support.waiting import WAIT_S, insist
 from meshfold.core import Event
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.voter.store.jetstream import leader_balancer
 from meshfold_mesh.voter.store.jetstream.stream import StoreStream
 from meshfold_mesh.voter.store.monitor import stream_monitor
 
@@ -32,9 +32,8 @@ ROUTES = {
 }
 
 
-async def leader_of(hub: mf.Node, stream: str) -> str:
-    response = await hub.diagnostics.transport.request(f"$JS.API.STREAM.INFO.{stream}", b"", timeout_s=WAIT_S)
-    info = json.loads(response.data)
+async def leader_of(hub: mf.Node, fleet: str) -> str:
+    info = await stream_info(hub, fleet)
     assert info["config"]["num_replicas"] == 3
     return str(info["cluster"]["leader"])
 
@@ -45,6 +44,7 @@ async def test_two_fleets_have_different_leaders_and_lose_nothing_if_one_dies_du
 ) -> None:
     monkeypatch.setattr(stream_monitor, "SETTLE_S", 0.1)
     monkeypatch.setattr(stream_monitor, "CHECK_S", 0.5)
+    monkeypatch.setattr(leader_balancer, "MOVE_S", WAIT_S)
     seen = {key: list[Event[Any]]() for key in ROUTES}
     victims: dict[str, int] = {}
     purged = set[str]()
@@ -74,10 +74,10 @@ async def test_two_fleets_have_different_leaders_and_lose_nothing_if_one_dies_du
             for key, route in ROUTES.items():
                 consume(hub, seen[key], route, "-".join(key))
             await publish(0)
-            streams = (await hub.admin.store()).other_streams
+            streams = (await insist(hub.admin.store)).other_streams
             pumps, meters = (str(streams[fleet].stream) for fleet in FLEETS)
-            leader = await leader_of(hub, pumps)
-            assert leader != await leader_of(hub, meters)
+            leader = await leader_of(hub, "pumps")
+            assert leader != await leader_of(hub, "meters")
 
             victims[pumps] = servers[leader].pid
             await publish(RETAINED)
@@ -90,5 +90,5 @@ async def test_two_fleets_have_different_leaders_and_lose_nothing_if_one_dies_du
             for key, route in ROUTES.items():
                 assert values(seen[key]) == published
                 assert values(await read_all(mesh, route))[-RETAINED:] == published[-RETAINED:]
-            assert await leader_of(hub, pumps) != leader
-            assert (await hub.admin.store()).losses == 0
+            assert await leader_of(hub, "pumps") != leader
+            assert (await insist(hub.admin.store)).losses == 0

@@ -1,7 +1,9 @@
 """Waits in the process of a test."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+
+from meshfold_core.errors import MeshfoldError
 
 WAIT_S = 60.0
 #: Pause between two checks. Other processes need the processor, too.
@@ -13,3 +15,13 @@ async def until(condition: Callable[..., object]) -> None:
     async with asyncio.timeout(WAIT_S):
         while not condition():  # noqa: ASYNC110 - the condition depends on other nodes
             await asyncio.sleep(POLL_S)
+
+
+async def insist[T](call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until it succeeds. Voters and NATS clusters reject or drop calls during an election."""
+    async with asyncio.timeout(WAIT_S):
+        while True:
+            try:
+                return await call()
+            except MeshfoldError:
+                await asyncio.sleep(10 * POLL_S)

@@ -5,7 +5,7 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ import pytest
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.sealed_routes import signed
 from mesh.tests.support.voting import NAMES, WAIT_S
-from mesh.tests.support.waiting import until
+from mesh.tests.support.waiting import insist, until
 from meshfold.consensus import Fence
 from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
@@ -82,16 +82,6 @@ async def processes(three: LocalMesh) -> AsyncIterator[Processes]:
             await made.end(name, signal.SIGTERM)
 
 
-async def insist[T](call: Callable[[], Awaitable[T]]) -> T:
-    """Make a call until the voters have a leader that answers it."""
-    async with asyncio.timeout(WAIT_S):
-        while True:
-            try:
-                return await call()
-            except MeshfoldError:
-                await asyncio.sleep(0)
-
-
 async def led_once(node: Node, fence: Fence) -> int:
     """The token of a lease on the election, held for a moment."""
 
@@ -130,13 +120,13 @@ async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_ca
             async with three.node("outsider", granted=False):
                 pass
             grant = signed(three, "outsider", SECRET.address)
-            await parts_of(operator).voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
+            await parts_of(operator).voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), WAIT_S)
             async with three.node("outsider", granted=False) as reader:
                 got: Any = reader.bridge.read(SECRET)
                 await got.ready(WAIT_S)
                 edge.bridge.graph.publish(SECRET, f"turn {turn}")
                 await until(lambda got=got: got.counters["delivered"] == 1)
-                await parts_of(operator).voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), ASK_S)
+                await parts_of(operator).voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), WAIT_S)
                 # The members take it: a majority has signed it.
                 await until(lambda reader=reader: not parts_of(reader).me.grants)
                 await until(lambda gone=grant.hash: gone in parts_of(edge).trust.policy.record.revoked)
@@ -145,7 +135,7 @@ async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_ca
             await to_lead(operator, str(before.leader))
             tokens.append(await led_once(edge, fence))
         assert tokens == sorted(set(tokens))
-        found = await operator.control_log.snapshot("app/")
+        found = await insist(lambda: operator.control_log.snapshot("app/"))
         assert {key: saved.version for key, saved in found.items()} == kept
         # What was published meanwhile came over: members need no voter to go on.
         await until(lambda: bridge.counters["delivered"] == 2)

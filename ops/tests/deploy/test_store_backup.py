@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.cluster import clustered
-from mesh.tests.support.store_faults import MIB, api, confirmed, state_of
+from benchmarks.cluster import clustered, stream_info
+from mesh.tests.support.store_faults import MIB, confirmed, state_of
 from mesh.tests.support.storing import BLOBS, COUNTS, POLL_S, restart_server, store, values
-from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.waiting import WAIT_S, insist, until
 from meshfold.mesh import LocalMesh, Node
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import DURABLE_STORE
@@ -35,7 +35,7 @@ async def assign_stream(mesh: LocalMesh, route: str) -> None:
 async def has_counts(hub: Node, *, stored: int, lost: int) -> None:
     async with asyncio.timeout(WAIT_S):
         while True:
-            state = await state_of(hub, COUNTS)
+            state = await insist(lambda: state_of(hub, COUNTS))
             if state.events >= stored and state.lost_events == lost:
                 return
             await asyncio.sleep(POLL_S)
@@ -68,7 +68,7 @@ async def test_a_backup_carries_the_events_of_a_stopped_producer_into_a_cluster(
             await has_counts(hub, stored=20, lost=0)
             # Each query reads from a random replica.
             assert [len(await hub.history(COUNTS)) for _ in range(8)] == [20] * 8
-            assert (await api(hub, "INFO"))["config"]["num_replicas"] == 3
+            assert (await stream_info(hub))["config"]["num_replicas"] == 3
             async with mesh.node("edge") as edge:
                 await store(edge, edge.bridge.share(COUNTS), [20])
             past = await hub.history(COUNTS)

@@ -18,6 +18,8 @@ __all__ = ("LeaderBalancer",)
 
 #: Seconds between two attempts. A server rejects a successor whose replica has not started yet.
 RETRY_S: Final = 0.1
+#: Seconds after which a stream keeps the leader that it has. Its writers wait until then.
+MOVE_S: Final = 2 * CALL_S
 
 _log = get_logger("meshfold.mesh")
 
@@ -40,7 +42,7 @@ class LeaderBalancer:
         async with self._lock:
             name = await stream.create()
             try:
-                async with asyncio.timeout(2 * CALL_S):
+                async with asyncio.timeout(MOVE_S):
                     await _move_leader(stream, name, await _count_leaders(others))
             except MeshfoldError, TimeoutError:
                 _log.warning("the stream %s may have the same leader as another one", name)
