@@ -35,7 +35,6 @@ def test_versions_name_the_first_one_and_reach_only_taps():
     ]
     assert 0 == events[0].version < events[1].version < events[2].version == third.version
     assert native.batch_corrections(batch.meta) == [(1, 7), (2, 7)]
-    assert native.batch_readings(batch.meta) == [0, 1]
     assert native.correction_indices(events) == [1, 2]
     assert [event.replaces for event in native.unpack_events(KWH, native.pack_events(events))][1] == first.id
 

@@ -179,8 +179,8 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::revisions::{
-        batch_corrections, batch_readings, correction_indices, publish_revisions,
-        publish_withdrawal,
+        as_first_versions, batch_corrections, correction_indices, publish_revisions,
+        publish_withdrawal, without_revisions,
     };
     #[pymodule_export]
     use crate::route::RouteBase;

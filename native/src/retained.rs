@@ -100,8 +100,8 @@ type Newest<'py> = (
     bool,
 );
 
-/// Return the events of a batch that may be the latest of their key: its last one, and all results of windows. Each is a
-/// batch of its own, in the order of numbers. None if the sections are not a batch.
+/// Return the events of a batch that may be the latest of their key: its last one, and all results of windows, but only
+/// first versions. Each is a batch of its own, in the order of numbers. None if the sections are not a batch.
 #[pyfunction]
 pub(crate) fn newest_in_batch<'py>(
     py: Python<'py>,
@@ -113,7 +113,7 @@ pub(crate) fn newest_in_batch<'py>(
 ) -> Option<Vec<Newest<'py>>> {
     let events = batch::decode(meta, payload, route, producer, incarnation).ok()?;
     let (mut keys, mut found) = (HashSet::new(), Vec::new());
-    for event in events.into_iter().rev() {
+    for event in events.into_iter().rev().filter(|it| it.version().is_none()) {
         let window = (event.result != 0).then_some(event.time);
         if keys.insert(event.key.clone()) || window.is_some() {
             let is_provisional = event.is_provisional;

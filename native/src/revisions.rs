@@ -5,7 +5,7 @@
     reason = "extracted from Python objects"
 )]
 
-use meshfold_core::batch::scan;
+use meshfold_core::batch::{edit_meta, scan};
 use meshfold_core::event::EventId;
 use meshfold_core::revision::Revision;
 use pyo3::exceptions::PyValueError;
@@ -116,15 +116,39 @@ pub(crate) fn batch_corrections(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<(us
     Ok(found)
 }
 
-/// Return the indices of the events in a metadata section that have a reading id.
+/// Return a metadata section in which all events but the withdrawals are ordinary ones. A replacement names its
+/// first version as its causality, by which a later withdrawal finds it in a graph.
 #[pyfunction]
-pub(crate) fn batch_readings(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<usize>> {
-    let mut found = Vec::new();
-    scan::each(meta, |row| {
-        found.extend(row.has_reading_id().then_some(row.index));
-    })
-    .map_err(|_| invalid(py))?;
-    Ok(found)
+pub(crate) fn as_first_versions(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<u8>> {
+    let edited = edit_meta(meta, |event| {
+        if !event.is_withdrawal() {
+            let first = event.version().map(|version| version.first);
+            let extra = event.extra_mut();
+            extra.causality = first.or(extra.causality);
+            extra.revision = None;
+        }
+    });
+    edited.map_err(|_| invalid(py))
+}
+
+/// Return events as ordinary ones with the same ids, so that operators get them. Withdrawals are left out.
+#[pyfunction]
+pub(crate) fn without_revisions<'py>(
+    events: Vec<Bound<'py, Event>>,
+) -> PyResult<Vec<Bound<'py, Event>>> {
+    let plain = |object: Bound<'py, Event>| {
+        let (py, event) = (object.py(), object.get());
+        if event.inner.revision.is_none() {
+            return Ok(object);
+        }
+        let mut inner = event.inner.clone();
+        inner.extra_mut().revision = None;
+        Bound::new(py, Event::with_value(inner, event.route(py), None))
+    };
+    let kept = events.into_iter();
+    kept.filter(|event| !event.get().inner.is_withdrawal())
+        .map(plain)
+        .collect()
 }
 
 /// Return the indices of the corrections among events, or with `additions` of all revisions.

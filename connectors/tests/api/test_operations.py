@@ -382,7 +382,7 @@ async def test_each_batch_of_receipts_is_charged(api: ApiMesh, monkeypatch: pyte
 async def test_a_cursor_cannot_be_a_decompression_bomb(api: ApiMesh) -> None:
     path = await numbers(api, "bombed", 1) + "/events"
     cursor = Cursor(ranges=[(1, 1)] * 10_000)
-    padded = cursor.encode(mf.route("shop/sales/bombed", int), Selection())
+    padded = cursor.encode(mf.route("shop/sales/bombed", int), Selection(), 5)
     bomb = base64.urlsafe_b64encode(base64.urlsafe_b64decode(padded + "==").rstrip(b"\0")).decode()
     await api.clients[0].read(path, 400, cursor=bomb)
     await api.clients[0].read(path, cursor=padded)

@@ -39,11 +39,6 @@ impl Row<'_> {
     pub fn is_correction(&self) -> bool {
         self.has & CORRECTION != 0
     }
-
-    /// Whether it has `Extra::reading`.
-    pub fn has_reading_id(&self) -> bool {
-        self.has & HAS_READING != 0
-    }
 }
 
 /// Call `visit` for each event of a metadata section. There is at least one.

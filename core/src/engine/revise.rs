@@ -112,7 +112,9 @@ impl Route {
             return;
         };
         let is_earlier = |known: &Event| {
-            known.first_id() == version.first
+            // A reader of latest values delivers a replacement as an ordinary event with that causality.
+            let stands_for_it = known.causality == Some(version.first) && known.time == event.time;
+            (known.first_id() == version.first || stands_for_it)
                 && known.version().is_none_or(|it| it.stamp < version.stamp)
         };
         let was_newest = self.forget_newest(event.key.as_ref(), is_earlier);

@@ -155,6 +155,12 @@ class Event(msgspec.Struct):
     window_end: Annotated[_TimeText, Meta(description="The exclusive end of that window.")] | UnsetType = (
         UNSET
     )
+    replaces: (
+        Annotated[str, Meta(description="For a correction: the id of the first version.")] | UnsetType
+    ) = UNSET
+    withdrawn: (
+        Annotated[bool, Meta(description="True for a withdrawal, whose value is null.")] | UnsetType
+    ) = UNSET
 
 
 class Gap(msgspec.Struct):
@@ -196,6 +202,7 @@ class HistoryQuery(LatestQuery):
         str, Meta(description="`first`, an event time as in RFC 3339, or an age such as `1d`.")
     ] = "first"
     until: _Time | UnsetType = UNSET
+    replaced: Annotated[bool, Meta(description="Include replaced versions and withdrawals.")] = False
 
 
 class FollowQuery(_Input):

@@ -96,5 +96,7 @@ def event_message(event: Event[Any]) -> messages.Event:
         or_unset(event.device),
         UNSET if event.result_id is None else str(event.result_id),
         event.labels or UNSET,
+        replaces=or_unset(event.replaces),
+        withdrawn=event.withdrawn or UNSET,
         **{name: time_text(time_ns) for name, time_ns in bounds_of(event).items()},
     )

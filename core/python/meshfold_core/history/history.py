@@ -31,6 +31,8 @@ from meshfold_core.history.layout import Layout, sample_of
 from meshfold_core.history.writer import HistoryWriter
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.model.versions import CurrentVersions
+from meshfold_native import without_revisions
 
 if TYPE_CHECKING:
     from meshfold_core.graph import Graph
@@ -63,6 +65,7 @@ class History[T]:
 
     :param events: the events, in order of arrival
     :param payloads: opens their lazy payloads in `through`. `Node.history` passes those of its node
+    :param replaced: whether they include replaced versions and withdrawals
     """
 
     def __init__(
@@ -73,7 +76,9 @@ class History[T]:
         cursor: str | None = None,
         *,
         payloads: Payloads | None = None,
+        replaced: bool = False,
     ) -> None:
+        self._replaced = replaced
         self.route = route
         self._payloads = payloads
         #: if this is a page and more events follow, pass it to `Node.history` to get them. Otherwise None
@@ -90,6 +95,10 @@ class History[T]:
         if not isinstance(self._stored, list):
             self._stored = list(self._stored)
         return self._stored
+
+    @property
+    def _current(self) -> list[Event[T]]:
+        return CurrentVersions(self._arrived).select(self._arrived)
 
     @cached_property
     def _events(self) -> list[Event[T]]:
@@ -131,7 +140,7 @@ class History[T]:
         in `event_time`. The results of windows also have the columns `provisional`, `window_start` and
         `window_end`. All derived events have `state_partial`, which is true for those that are tainted as
         incomplete. A tensor becomes nested lists, in which a complex number is a pair. `meshfold why` takes
-        the `id`.
+        the `id`. A history that was read with `replaced=True` also has `replaces`, `withdrawn` and `version`.
 
         :raises SchemaMismatch: if pyarrow is not installed
         :raises DecodeError: if a value does not fit its column,
@@ -139,7 +148,7 @@ class History[T]:
         """
         from meshfold_core.history.table import in_time_order, table_of
 
-        layout = Layout(self.route.schema, self._sample)
+        layout = Layout(self.route.schema, self._sample, replaced=self._replaced)
         table = in_time_order(layout, table_of(layout, self._stored))
         return table_of(layout, self._events) if table is None else table
 
@@ -175,7 +184,7 @@ class History[T]:
         :raises ConfigError: if the extension is unknown, or the file cannot be written
         :raises SchemaMismatch, DecodeError: as `to_arrow`, for `.arrow` and `.parquet`
         """
-        with HistoryWriter(Path(path), self.route, self._sample) as writer:
+        with HistoryWriter(Path(path), self.route, self._sample, replaced=self._replaced) as writer:
             for events in batched(self._stored, WRITTEN_MAX, strict=False):
                 writer.write(events)
             writer.finish(self.gaps)
@@ -191,7 +200,10 @@ class History[T]:
         """
         from meshfold_core.history.arrow_files import read_arrow_file
 
-        return History(route, *read_arrow_file(Path(path), route))
+        events, gaps = read_arrow_file(Path(path), route)
+        return History(
+            route, events, gaps, replaced=len(CurrentVersions(events).select(events)) < len(events)
+        )
 
     def through(self, build: Callable[[Graph], object], *others: History[Any]) -> Outputs:
         """Replay the events through operators, and return the history of each output route.
@@ -214,7 +226,7 @@ class History[T]:
         """
         histories = (self, *others)
         payloads = next(filter(None, (history._payloads for history in histories)), None)
-        inputs = [(history.route, history._arrived, history.gaps) for history in histories]
+        inputs = [(history.route, without_revisions(history._current), history.gaps) for history in histories]
         outputs = run_backtest(build, inputs, payloads)
         gaps = [gap for history in histories for gap in history.gaps]
         return Outputs(

@@ -23,6 +23,7 @@ __all__ = ("Layout", "choices", "record_fields", "sample_of")
 
 _log = get_logger("meshfold")
 
+VERSION_COLUMNS: Final = ("replaces", "withdrawn", "version")
 _NUMBER: Final[Shape] = {"type": "number"}
 _DATETIME: Final[Shape] = {"type": "string", "format": "date-time"}
 _INTEGER: Final[Shape] = {"type": "integer"}
@@ -73,9 +74,10 @@ class Layout:
 
     :param sample: an event, whose fields give the columns their order, and which shows whether the events are
         the results of windows
+    :param replaced: whether the events include versions that are not current
     """
 
-    def __init__(self, schema: Schema[Any], sample: Event[Any] | None) -> None:
+    def __init__(self, schema: Schema[Any], sample: Event[Any] | None, *, replaced: bool = False) -> None:
         self.schema = schema
         self.root: Shape = {} if schema.codec is None else schema.codec.shape
         if schema.kind == "tensor":
@@ -102,6 +104,8 @@ class Layout:
         self.state_early: str | None = None
         #: the next ones, by their names in `BOUNDS`. Empty if the events are not the results of windows
         self.bounds = self.bound_names() if sample is not None and has_window(sample) else {}
+        #: the next ones, by the attribute of an event that each has. Empty unless there are several versions
+        self.versions = {name: self.free_name(name) for name in VERSION_COLUMNS} if replaced else {}
         #: the last column
         self.id = self.free_name("id")
 

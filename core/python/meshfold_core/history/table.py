@@ -81,6 +81,7 @@ _JSON_TYPES: Final = {
     **{column: column.type for kind, column in _PLAIN.items() if kind != "bytes"},
     **dict.fromkeys(_FORMATS.values(), pa.string()),
 }
+_VERSION_TYPES: Final = {"replaces": pa.string(), "withdrawn": pa.bool_(), "version": pa.uint64()}
 _NESTING: Final = {"properties", "items", "additionalProperties"}
 _ENUM_TYPES: Final[dict[type, str]] = {str: "string", int: "integer", float: "number", bool: "boolean"}
 
@@ -192,6 +193,8 @@ def _chunk_of(layout: Layout, events: list[Event[Any]]) -> Any:
         columns[layout.state_early] = pa.array(early, pa.bool_())
     for bound, name in layout.bounds.items():
         columns[name] = pa.array([bounds_of(event).get(bound) for event in of_rows], _TIME)
+    for attribute, name in layout.versions.items():
+        columns[name] = pa.array([getattr(event, attribute) for event in of_rows], _VERSION_TYPES[attribute])
     columns[layout.id] = ids
     return pa.table(columns)
 

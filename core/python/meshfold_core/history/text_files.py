@@ -41,6 +41,8 @@ def _columns(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, list[Any
     for bound, name in layout.bounds.items():
         times_ns = (bounds_of(event).get(bound) for event in of_rows)
         columns[name] = [None if time_ns is None else time_text(time_ns) for time_ns in times_ns]
+    for attribute, name in layout.versions.items():
+        columns[name] = [getattr(event, attribute) for event in of_rows]
     columns[layout.id] = [event.id for event in of_rows]
     return columns
 

@@ -60,10 +60,17 @@ def _format_of(path: Path, route: Route[Any]) -> Callable[[IO[bytes], Layout], R
 
 
 def write_events(
-    file: IO[bytes], extension: str, route: Route[Any], events: Sequence[Event[Any]], gaps: Sequence[Gap]
+    file: IO[bytes],
+    extension: str,
+    route: Route[Any],
+    events: Sequence[Event[Any]],
+    gaps: Sequence[Gap],
+    *,
+    replaced: bool = False,
 ) -> None:
     """Write events to an open file, in a format such as `csv`. It raises the errors of `HistoryWriter`."""
-    rows = _format_of(Path(f"events.{extension}"), route)(file, Layout(route.schema, sample_of(events)))
+    layout = Layout(route.schema, sample_of(events), replaced=replaced)
+    rows = _format_of(Path(f"events.{extension}"), route)(file, layout)
     if events:
         rows.write(events)
     rows.finish(gaps)
@@ -75,12 +82,16 @@ class HistoryWriter:
     The file is readable only by its owner.
 
     :param sample: see `Layout`. By default, it is taken from the first events that are written
+    :param replaced: see `Layout`
     :raises ConfigError: from every method, if the format is unknown or the file cannot be written
     :raises SchemaMismatch: if the format needs pyarrow, and that is not installed
     """
 
-    def __init__(self, path: Path, route: Route[Any], sample: Event[Any] | None = None) -> None:
-        self._layout = None if sample is None else Layout(route.schema, sample)
+    def __init__(
+        self, path: Path, route: Route[Any], sample: Event[Any] | None = None, *, replaced: bool = False
+    ) -> None:
+        self._new_layout = partial(Layout, route.schema, replaced=replaced)
+        self._layout = None if sample is None else self._new_layout(sample)
         self._path = path
         self._route = route
         self._format = _format_of(path, route)
@@ -103,7 +114,7 @@ class HistoryWriter:
 
     def _begin(self, events: Sequence[Event[Any]]) -> RowFile:
         if self._layout is None:
-            self._layout = Layout(self._route.schema, sample_of(events))
+            self._layout = self._new_layout(sample_of(events))
         if column := self._layout.missing_column(events):
             raise ConfigError(
                 f"later events of {self._route.text} need the column {column}, which its first ones lack",

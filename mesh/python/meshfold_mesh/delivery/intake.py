@@ -130,6 +130,10 @@ class Intake:
         """Return the new events in their original schema, for dead letters."""
         return self._events(batch, batch.payload, taints)[batch.seen :]
 
+    def envelopes(self, batch: Batch, indices: Sequence[int]) -> list[Event[Any]]:
+        """Return the events at some ascending indices, without their values."""
+        return self._events(batch, None, (), indices)
+
     def description_of(self, batch: Batch) -> bytes:
         """Return the description of that schema."""
         schema = self.route.schema

@@ -89,6 +89,8 @@ class BlockSummary(_SummaryOfLevel3):
     #: Inclusive bounds that contain all event times, so that an old event does not make the block match every
     #: time since then. Empty if they are just `min_ns` and `max_ns`.
     intervals: Annotated[list[tuple[Int64, Int64]], msgspec.Meta(max_length=INTERVALS_MAX)] = []
+    #: inclusive bounds that contain the event times of all corrections
+    corrections: Annotated[list[tuple[Int64, Int64]], msgspec.Meta(max_length=INTERVALS_MAX)] = []
 
 
 SUMMARY: Final = VersionedCodec(

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -76,6 +77,8 @@ async def read_history[T](
     cursor: str | None,
     limit: int | None,
     timeout_s: float,
+    *,
+    replaced: bool,
 ) -> History[T]:
     """Collect the events of a time span, or one page of them, in memory. See `Node.history`.
 
@@ -105,15 +108,20 @@ async def read_history[T](
     query = selection._replace(**written)
     progress = Cursor() if cursor is None else Cursor.decode(cursor, route, query)
     scanner = await lifecycle.running().store.routes.value_scanner(route, timeout_s)
-    gaps = await HistoryReader(scanner, selection, progress, limit).run(take)
+    # A whole history is in memory, so it needs no pass that collects the corrections in advance.
+    is_whole = limit is None and cursor is None
+    reader = HistoryReader(scanner, selection, progress, limit, replaced=replaced or is_whole)
+    gaps = await reader.run(take)
+    kept = reader.versions.select(list(events)) if is_whole and reader.versions and not replaced else events
+    history = partial(History[T], route, kept, payloads=lifecycle.graph.payloads, replaced=replaced)
     if gaps is None:
-        return History(route, events, cursor=progress.encode(route, query), payloads=lifecycle.graph.payloads)
+        return history(cursor=progress.encode(route, query, scanner.log.format_level))
     losses = [gap for gap in gaps if gap.reason != "not_measured"]
     # The HTTP API reads pages, and its clients must not fill the log.
     if losses and limit is None:
         more = f", and there are {len(losses) - 1} more gaps" if len(losses) > 1 else ""
         _log.warning("the history of %s may be incomplete: %s%s", route.text, losses[0], more)
-    return History(route, events, gaps, payloads=lifecycle.graph.payloads)
+    return history(gaps)
 
 
 async def export_history(
@@ -123,13 +131,17 @@ async def export_history(
     selection: Selection,
     progress: Callable[[int, float], object] | None,
     timeout_s: float,
+    *,
+    replaced: bool,
 ) -> Exported:
     """Write the events of a time span to a file, in chunks. See `Node.export`."""
     from meshfold_core.history.writer import HistoryWriter
 
-    with HistoryWriter(path, route) as writer:
+    with HistoryWriter(path, route, replaced=replaced) as writer:
         chunks = _Chunks(writer.write, progress)
-        gaps = await lifecycle.running().inspector.read_history(route, selection, chunks.take, timeout_s)
+        gaps = await lifecycle.running().inspector.read_history(
+            route, selection, chunks.take, timeout_s, replaced=replaced
+        )
         await chunks.flush()
         await uninterrupted(asyncio.to_thread(writer.finish, gaps))
     return Exported(chunks.events, tuple(gaps))

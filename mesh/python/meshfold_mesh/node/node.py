@@ -1123,6 +1123,7 @@ class Node:
         key: str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
+        replaced: bool = False,
         timeout: Duration = "2m",
     ) -> Reply[History[Stored]]:
         """Return the stored events of a durable route whose event times are in the range [`since`, `until`).
@@ -1138,6 +1139,9 @@ class Node:
         Each result of a window appears once, also across pages: as its final event, or else as its last
         provisional update. Pages have the provisional results after all other events.
 
+        A corrected reading or result appears as its current version, and a withdrawn one does not appear. All
+        pages apply the corrections that were stored before the first page was read.
+
         :param r: a route, or an address such as `"{depot}/taxi/fares"`. The schema is then the one that the
             mesh has, and a record is a `dict`
         :param since, until: an event time, which is a `datetime` with a time zone, a `date` (midnight UTC),
@@ -1146,6 +1150,7 @@ class Node:
         :param device, key: select only the events with this device, and with this key
         :param limit: the maximum number of events in a page. A page also ends at about 32 MiB of values
         :param cursor: from the previous page of the same query. It does not expire, and works on any node
+        :param replaced: return all versions: also those that were replaced, and the withdrawals
         :param timeout: how long to wait for each batch of events
         :raises WiringError: if the route is live or retains only its latest values, if `since` is invalid,
             if `until` is before it, if `limit` is not positive, or if the cursor belongs to another query
@@ -1155,6 +1160,7 @@ class Node:
         :raises SchemaMismatch, DecodeError: if no event in the range matches the schema
         :raises TooLarge: without `limit`, if the range has more than two million events. With it, if the
             query covers more than about 20,000 runs of producers. Also for a million provisional results
+            or corrections
         :raises TransportTimeout, NoQuorum: if the broker or the voters do not respond
         """
         selection = selection_of(since, until, key, device)
@@ -1164,7 +1170,7 @@ class Node:
         async def read() -> History[Stored]:
             route = await route_of(self, given)
             return await read_history(
-                self._lifecycle, route, selection, (since, until), cursor, limit, timeout_s
+                self._lifecycle, route, selection, (since, until), cursor, limit, timeout_s, replaced=replaced
             )
 
         return self._reply(read())
@@ -1185,7 +1191,8 @@ class Node:
         which can be None. A lower fencing token never replaces a higher one.
 
         Among the results of windows, it returns the last update of the newest window, which can be
-        provisional. The correction of an earlier window does not replace it.
+        provisional. A correction changes the result only if it replaces that event. If that is withdrawn, the
+        previous event of its key takes its place.
 
         :param r: a route or an address, as for `history`
         :param device, key: select only the events with this device, and with this key
@@ -1213,6 +1220,7 @@ class Node:
         until: TimeBound | None = None,
         device: str | None = None,
         key: str | None = None,
+        replaced: bool = False,
         progress: Callable[[int, float], object] | None = None,
         timeout: Duration = "2m",
     ) -> Reply[Exported]:
@@ -1221,7 +1229,7 @@ class Node:
         The file formats are those of `History.save`. The result has the number of `events` and the `gaps`. If
         the export fails, no file is created.
 
-        :param since, until, device, key, timeout: as for `history`
+        :param since, until, device, key, replaced, timeout: as for `history`
         :param progress: a callback that repeatedly receives the number of events so far, and the fraction of
             the query that is done, from 0 to 1
         :raises MeshfoldError: the same errors as `history` and `History.save`
@@ -1229,7 +1237,11 @@ class Node:
         selection = selection_of(since, until, key, device)
         route = check_route(r)
         timeout_s = positive_ns(timeout, "timeout") / 1e9
-        return self._reply(export_history(self._lifecycle, route, Path(path), selection, progress, timeout_s))
+        return self._reply(
+            export_history(
+                self._lifecycle, route, Path(path), selection, progress, timeout_s, replaced=replaced
+            )
+        )
 
     # Coordination
 

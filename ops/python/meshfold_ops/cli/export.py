@@ -69,6 +69,9 @@ def export(
     key: Annotated[
         str | None, typer.Option("--key", description="export only the events with this key")
     ] = None,
+    replaced: Annotated[
+        bool, typer.Option("--replaced", description="include replaced versions and withdrawals")
+    ] = False,
 ) -> None:
     """Export stored events to a file, with one column per field and one for the event id.
 
@@ -84,7 +87,14 @@ def export(
     async def operation(node: Node) -> Exported:
         r = await stored_route(node, address)
         return await node.export(
-            r, path, since=since_time, until=until_time, device=device, key=key, progress=progress
+            r,
+            path,
+            since=since_time,
+            until=until_time,
+            device=device,
+            key=key,
+            replaced=replaced,
+            progress=progress,
         )
 
     try:

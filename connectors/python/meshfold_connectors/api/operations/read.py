@@ -92,7 +92,7 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
     """Return the stored events from `since` up to, but not including, `until`, in the order of storage.
 
     Repeat the request with the returned cursor until there is none. Each result of a window appears once,
-    and those that are still provisional come last.
+    and those that are still provisional come last. A corrected reading appears as its current version.
     """
     route = await context.route("reads")
     if cursor := or_none(query.cursor):
@@ -111,14 +111,23 @@ async def history(context: RequestContext, query: HistoryQuery) -> EventPage | R
         key=or_none(query.key),
         cursor=cursor,
         limit=query.limit,
+        replaced=query.replaced,
         timeout=TIMEOUT_S,
     )
     context.count(events=len(page))
-    return await _page(route, page.in_storage_order, page.gaps, page.cursor, query.format)
+    return await _page(
+        route, page.in_storage_order, page.gaps, page.cursor, query.format, replaced=query.replaced
+    )
 
 
 async def _page(
-    route: Route[Any], events: Sequence[Event[Any]], gaps: Sequence[Gap], cursor: str | None, form: str
+    route: Route[Any],
+    events: Sequence[Event[Any]],
+    gaps: Sequence[Gap],
+    cursor: str | None,
+    form: str,
+    *,
+    replaced: bool = False,
 ) -> EventPage | Response:
     if form == "json":
         return EventPage(
@@ -127,6 +136,6 @@ async def _page(
             or_unset(cursor),
         )
     file = io.BytesIO()
-    await asyncio.to_thread(write_events, file, form, route, events, gaps)
+    await asyncio.to_thread(write_events, file, form, route, events, gaps, replaced=replaced)
     headers = {"Meshfold-Gaps": str(len(gaps))} | ({} if cursor is None else {"Meshfold-Cursor": cursor})
     return Response(file.getvalue(), headers=headers, media_type=TABLE_TYPES[form])

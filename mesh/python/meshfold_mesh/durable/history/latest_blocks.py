@@ -1,7 +1,9 @@
 """`LatestBlocks`: uses the index to read only the blocks that may have the latest event of a key."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 
+from meshfold_core.errors import DecodeError
 from meshfold_mesh.base.producer_keys import RunKey, run_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
@@ -12,6 +14,7 @@ from meshfold_mesh.durable.latest_order import EventRank, capped_hlc
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.ranges import END
 from meshfold_mesh.durable.summary import HASH_BYTES, key_hash
+from meshfold_native import batch_corrections
 
 __all__ = ("KeyName", "LatestBlocks")
 
@@ -22,8 +25,10 @@ KeyName = tuple[str, bytes]
 class LatestBlocks:
     """Reads the blocks for all devices and keys, or for those of a selection.
 
-    :param add: gets each batch. They are not in the order of the stream
+    :param add: gets each batch. They are not in the order of the stream, so it gets those with corrections
+        again at the end
     :param ranks: returns the highest rank of each key among the batches that `add` has got
+    :param times: returns the event times of those events
     """
 
     def __init__(
@@ -32,11 +37,14 @@ class LatestBlocks:
         selection: Selection,
         add: Callable[[Batch], object],
         ranks: Callable[[], Mapping[KeyName, EventRank]],
+        times: Callable[[], Iterable[int]],
     ) -> None:
         self._scanner = scanner
         self._stored = selection.stored(scanner.route)
         self._add = add
         self._ranks = ranks
+        self._times = times
+        self._has_read_corrections = False
 
     async def read(self, index: RouteIndex, last_seq: int = END) -> None:
         """Read the entries up to a number. It raises the errors of `Node.latest`."""
@@ -46,10 +54,14 @@ class LatestBlocks:
         likely = dict.fromkeys(newest.values())
         await self._read(index, index.plan(list(likely)).up_to(last_seq))
         # The last block of a key does not have its latest event after a late upload, a refill, a loss or
-        # a correction.
+        # a repair.
         ranks = self._ranks()
         rest = [block for block in index.blocks if block not in likely and self._may_be_newer(block, ranks)]
         await self._read(index, index.plan(rest, unindexed=False).up_to(last_seq))
+        if self._has_read_corrections or any(block.summary.corrections for block in index.blocks):
+            latest = self._stored._replace(since=min(self._times(), default=END))
+            blocks = [block for block in index.blocks if latest.may_have_corrections(block.summary)]
+            await self._read(index, index.plan(blocks, unindexed=self._has_read_corrections).up_to(last_seq))
 
     def _keys_of(self, block: Block) -> Iterator[KeyName]:
         """Yield the wanted keys that a block may have. An empty hash means unknown keys."""
@@ -88,3 +100,5 @@ class LatestBlocks:
         async with self._scanner.read(index, plan, ReaderOffset()) as batches:
             async for batch in batches:
                 self._add(batch)
+                with suppress(DecodeError):
+                    self._has_read_corrections |= bool(batch_corrections(batch.meta))

@@ -4,9 +4,12 @@ import heapq
 from operator import itemgetter
 
 from meshfold_core.model.address import Address
+from meshfold_core.model.versions import CurrentVersions
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable.history.corrections import collect_corrections
 from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.scanner import Scanner
+from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_native import filter_batch
@@ -15,11 +18,12 @@ __all__ = ("NewestEvents",)
 
 
 class NewestEvents:
-    """One query for at most `count` events. Superseded results do not count."""
+    """One query for at most `count` events. Superseded results and replaced versions do not count."""
 
     def __init__(self, scanner: Scanner, count: int) -> None:
         self._scanner = scanner
         self._count = count
+        self._versions = CurrentVersions()
         #: by id, newest first: the event time, the timestamp of the frame, and the sequence number
         self._newest: dict[str, tuple[int, int, int]] = {}
 
@@ -38,7 +42,7 @@ class NewestEvents:
                     self._add(value)
         if all(state.delivery == "latest" for state in index.states.values()):
             return
-        await index.load(scanner.on_progress)
+        self._versions, _ = await collect_corrections(scanner, index, Selection())
         await self._read(index, index.plan([]))
         blocks = sorted(index.blocks, key=_highest_rank, reverse=True)
         step = 1
@@ -60,7 +64,7 @@ class NewestEvents:
         lowest = self._lowest_rank()
         with self._scanner.rejecting_malformed(batch):
             indices = filter_batch(batch.meta, None if lowest is None else lowest[0], None, None)
-            for events in self._scanner.decode(batch, indices):
+            for events in map(self._versions.select, self._scanner.decode(batch, indices)):
                 self._newest |= {event.id: (event.time, batch.hlc, event.seq) for event in events}
         self._newest = dict(heapq.nlargest(self._count, self._newest.items(), key=itemgetter(1)))
 

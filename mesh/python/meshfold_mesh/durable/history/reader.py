@@ -1,6 +1,7 @@
 """`HistoryReader`: reads the stored events of a time range and a key, in the order of the stream.
 
-The results that are still provisional follow all other events.
+The results that are still provisional follow all other events. All pages apply the corrections that were
+stored before the first one, and no later ones, so that each reading appears once.
 """
 
 from array import array
@@ -12,7 +13,9 @@ from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.history.encoded_events import DecodeEvents
 from meshfold_core.history.gap import Gap
 from meshfold_core.model.event import Event
+from meshfold_core.model.versions import CORRECTIONS_LEVEL, CurrentVersions
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable.history.corrections import collect_corrections
 from meshfold_mesh.durable.history.cursor import Cursor
 from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.provisional import WithheldResults, provisional_results
@@ -41,11 +44,21 @@ class HistoryReader:
 
     :param cursor: where to continue. It advances as events are read
     :param limit: the size of the page, or None to read to the end
+    :param replaced: whether to return all versions, and not only the current ones
     """
 
     def __init__(
-        self, scanner: Scanner, selection: Selection, cursor: Cursor, limit: int | None = None
+        self,
+        scanner: Scanner,
+        selection: Selection,
+        cursor: Cursor,
+        limit: int | None = None,
+        *,
+        replaced: bool = False,
     ) -> None:
+        self._replaced = replaced
+        #: With `replaced`, these are the corrections that it has read so far.
+        self.versions = CurrentVersions()
         self._scanner = scanner
         self._selection = selection
         self._cursor = cursor
@@ -64,6 +77,8 @@ class HistoryReader:
     async def _run(self, take: TakeEvents) -> list[Gap] | None:
         cursor = self._cursor
         index = await self._require_index()
+        if not self._replaced:
+            await self._collect_corrections(index)
         wanted = None
         plan = ScanPlan(cursor.ranges, {})
         if cursor.generation != index.generation:
@@ -84,6 +99,15 @@ class HistoryReader:
         if not await self._read_provisional(index, take):
             return None
         return await self._gaps(index, blocks, set(wanted))
+
+    async def _collect_corrections(self, index: RouteIndex) -> None:
+        scanner = self._scanner
+        cursor = self._cursor
+        if scanner.log.format_level >= CORRECTIONS_LEVEL or scanner.route.addr.site is not None:
+            ranges = cursor.corrections if cursor.generation == index.generation else None
+            self.versions, cursor.corrections = await collect_corrections(
+                scanner, index, self._selection, ranges
+            )
 
     async def _require_index(self) -> RouteIndex:
         text = self._scanner.route.text
@@ -173,6 +197,11 @@ class HistoryReader:
             events, unusable = (
                 [event for event in some if event.device == device] for some in (events, unusable)
             )
+        if self._replaced:
+            self.versions.add(events)
+            self.versions.add(unusable)
+        else:
+            events, unusable = self.versions.select(events), self.versions.select(unusable)
         return events, unusable, [event for event in events if not event.provisional]
 
     def _select(self, batch: Batch, indices: list[int]) -> tuple[list[Event[Any]], bool]:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch, StoreDamaged, TransportTimeout
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
+from meshfold_core.model.keys import is_selected
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
@@ -28,7 +29,7 @@ from meshfold_mesh.durable.writing.snapshots import load_values
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.supersessions import NEVER
-from meshfold_native import filter_batch
+from meshfold_native import batch_corrections, filter_batch
 from meshfold_security import Header
 
 __all__ = ("Scanner",)
@@ -163,18 +164,35 @@ class Scanner:
             if settings.on_rejected is not None:
                 settings.on_rejected(batch.route, batch.seq, None)
 
+    def corrections(self, batch: Batch, selection: Selection) -> list[Event[Any]]:
+        """Return the new corrections of a batch that are selected, without their values.
+
+        :raises DecodeError: if the batch is malformed
+        """
+        corrected = batch_corrections(batch.meta)
+        indices = [index for index, time_ns in corrected if selection.overlaps(time_ns, time_ns)]
+        if not (indices and (new := self._new(batch, indices))):
+            return []
+        events = self._intake.envelopes(batch, new)
+        return [event for event in events if is_selected(event, selection.device, selection.key)]
+
+    def _new(self, batch: Batch, indices: Sequence[int], *, superseded: bool = False) -> Sequence[int]:
+        new = [index for index in indices if index >= batch.seen] if batch.seen else indices
+        if not superseded and (since_ns := self.log.supersessions.superseded_ns(batch)) < NEVER:
+            new = sorted(set(new).intersection(filter_batch(batch.meta, None, since_ns, None)))
+        return new
+
     def decode(
         self, batch: Batch, indices: Sequence[int], *, superseded: bool = False
     ) -> tuple[list[Event[Any]], list[Event[Any]]]:
         """Return the new events at some ascending indices: those with a usable value, and the others.
 
+        They include all versions. A withdrawal counts as usable.
+
         :param superseded: whether to include the results that a rewind has superseded
         :raises DecodeError: if the batch is malformed
         """
-        new = [index for index in indices if index >= batch.seen] if batch.seen else indices
-        if not superseded and (since_ns := self.log.supersessions.superseded_ns(batch)) < NEVER:
-            new = sorted(set(new).intersection(filter_batch(batch.meta, None, since_ns, None)))
-        if not new:
+        if not (new := self._new(batch, indices, superseded=superseded)):
             return [], []
         try:
             events, invalid = self._intake.select(batch, new)
@@ -189,7 +207,8 @@ class Scanner:
         unusable: list[Event[Any]] = []
         for event in events:
             has_value = event.payload_size or event.payload is not None or event.payload_reference is not None
-            (usable if has_value and event.seq not in invalid else unusable).append(event)
+            is_usable = event.withdrawn or (has_value and event.seq not in invalid)
+            (usable if is_usable else unusable).append(event)
         if unusable and self.refusal is None:
             reason = invalid.get(unusable[0].seq, "an event has no payload")
             self.refusal = DecodeError(reason, reason="decode", schema=self.route.schema.name)

@@ -37,6 +37,10 @@ class Selection(NamedTuple):
         has_time = not summary.intervals or any(self.overlaps(*times) for times in summary.intervals)
         return has_time and self._may_have_parts(summary)
 
+    def may_have_corrections(self, summary: BlockSummary) -> bool:
+        """Return whether a correction of a block may be selected."""
+        return any(self.overlaps(*times) for times in summary.corrections) and self._may_have_parts(summary)
+
     def _may_have_parts(self, summary: BlockSummary) -> bool:
         if summary.keys is None:
             return True

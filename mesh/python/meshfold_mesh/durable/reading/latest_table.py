@@ -2,6 +2,8 @@
 
 The event with the highest `EventRank` wins. Once an entry has a fencing token, later entries with a lower
 token are ignored. A snapshot keeps the ranks of its values, so it does not matter when it arrives.
+
+Only first versions have a rank. The table keeps the newest correction of each of its values, and no others.
 """
 
 import copy
@@ -9,12 +11,14 @@ import os
 from collections.abc import Iterator
 from itertools import islice, repeat
 from operator import itemgetter
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from meshfold_core.errors import FrameRejected
+from meshfold_core.model.event import Event
+from meshfold_core.model.versions import is_newer_version
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.producer_keys import SeedKey, route_of
 from meshfold_mesh.delivery.batch import NO_SEED, Batch
@@ -23,7 +27,15 @@ from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold_mesh.durable.latest_order import EventRank, capped_hlc, fencing_token
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.protocol.supersessions import NEVER
-from meshfold_native import filter_batch, newest_in_batch, split_key
+from meshfold_native import (
+    batch_corrections,
+    batch_events,
+    batch_keys,
+    batch_times,
+    filter_batch,
+    newest_in_batch,
+    split_key,
+)
 from meshfold_security.stamps import NO_STAMP, Stamp
 
 __all__ = ("FENCE", "SNAPSHOT_PART", "LatestTable", "LatestValue", "SnapshotPart")
@@ -107,6 +119,8 @@ class LatestValue(NamedTuple):
 
     frame: _Frame
     event: _Event
+    #: the version that takes its place
+    correction: LatestValue | None = None
 
     @property
     def key(self) -> str | None:
@@ -123,6 +137,22 @@ class LatestValue(NamedTuple):
         """Whether it is a provisional result."""
         return self.event[5]
 
+    @property
+    def time(self) -> int:
+        """Its event time."""
+        return batch_times(self.event[2])[0]
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether its key has no value."""
+        return self.correction is not None and self.envelope().withdrawn
+
+    def envelope(self) -> Event[Any]:
+        """Return its current version, without the value."""
+        frame, event, _ = self.correction or self
+        head = frame.batch
+        return batch_events(head.route, event[2], None, head.producer, head.incarnation, ())[0]
+
     def replaces(self, known: LatestValue) -> bool:
         """Return whether it wins against a value that was read earlier."""
         # A snapshot could state any number for the event of another writer.
@@ -130,7 +160,9 @@ class LatestValue(NamedTuple):
         return self.rank.replaces(known.rank._replace(seq=0) if is_unproven else known.rank)
 
     def batch(self) -> Batch:
-        """Return it as a batch."""
+        """Return its current version as a batch."""
+        if self.correction is not None:
+            return self.correction.batch()
         _, seq, meta, payload, _, _ = self.event
         head = self.frame.batch
         return replace(
@@ -152,7 +184,7 @@ class LatestTable:
     def __init__(self, offset: ReaderOffset, key: str | None = None) -> None:
         self._offset = offset
         self._key = key
-        self._keys: dict[str | None, tuple[_Frame, _Event]] = {}
+        self._keys: dict[str | None, tuple[_Frame, _Event] | LatestValue] = {}
         self._parts: dict[bytes, set[int]] = {}
         #: the highest fencing token
         self.token = 0
@@ -163,7 +195,7 @@ class LatestTable:
     def __iter__(self) -> Iterator[LatestValue]:
         """Yield the values in the order of publication."""
         ordered = sorted(self._keys.values(), key=lambda value: (value[0].batch.hlc, value[1][1]))
-        return map(LatestValue._make, ordered)
+        return (LatestValue(*value) for value in ordered)
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -183,7 +215,15 @@ class LatestTable:
         known = self.get(value.key)
         if is_latest := known is None or value.replaces(known):
             self._keep(value)
-        return is_latest
+        return is_latest or (value.correction is not None and self._correct(value.correction))
+
+    def _correct(self, correction: LatestValue) -> bool:
+        """Keep a correction if it is the newest version of the value of its key. Return whether it is."""
+        known = self.get(correction.key)
+        if known is None or not is_newer_version(correction.envelope(), known.envelope()):
+            return False
+        self._keys[known.key] = known._replace(correction=correction)
+        return True
 
     def _keep(self, value: LatestValue) -> None:
         rank = value.rank
@@ -222,12 +262,23 @@ class LatestTable:
         if batch.seen:
             events = [event for event in events if event[1] >= batch.first_seq + batch.seen]
         frame = _Frame(_head(batch), token, token)
+        changes = self._apply_first_versions(batch, frame, events, superseded_ns)
+        if not (corrections := batch_corrections(batch.meta)):
+            return changes
+        indices = [index for index, time_ns in corrections if index >= batch.seen and time_ns < superseded_ns]
+        corrected = self._apply_corrections(batch, frame, indices)
+        changes = [LatestValue(frame, event) for event in events] if changes is None else changes
+        return [*(value for value in changes if value.key not in corrected), *corrected.values()]
+
+    def _apply_first_versions(
+        self, batch: Batch, frame: _Frame, events: list[_Event], superseded_ns: int
+    ) -> list[LatestValue] | None:
         if superseded_ns < NEVER:
             kept = {batch.first_seq + index for index in filter_batch(batch.meta, None, superseded_ns, None)}
             values = [LatestValue(frame, event) for event in events if event[1] in kept]
             changes = self._compare(values)
             return values if changes is None else changes
-        task_token = batch.token - token
+        task_token = batch.token - frame.token
         is_newest = frame.batch.hlc > self._hlc and task_token >= self._task_token and not batch.findings.late
         if is_newest and set(map(itemgetter(4), events)) == {None}:
             # The usual case needs no loop in Python.
@@ -236,6 +287,24 @@ class LatestTable:
             self._task_token = task_token
             return None
         return self._compare([LatestValue(frame, event) for event in events])
+
+    def _apply_corrections(
+        self, batch: Batch, frame: _Frame, indices: list[int]
+    ) -> dict[str | None, LatestValue]:
+        """Return the values that the corrections at some indices have changed, by their keys."""
+        values = filter(None, map(self.get, batch_keys(batch.meta)[0]))
+        current = {split_key(value.key): value.envelope() for value in values}
+        changed: dict[str | None, LatestValue] = {}
+        source = batch.producer, batch.incarnation
+        for index, event in zip(
+            indices, batch_events(batch.route, batch.meta, None, *source, (), None, indices), strict=True
+        ):
+            known = current.get((event.device, event.key))
+            if known is not None and is_newer_version(event, known):
+                part = batch.part(index, index + 1)
+                if self._correct(correction := _correction(frame, event.seq, part.meta, part.payload)):
+                    changed[correction.key] = LatestValue(*self._keys[correction.key])
+        return changed
 
     def _compare(self, values: list[LatestValue]) -> list[LatestValue] | None:
         changes: list[LatestValue] = []
@@ -267,13 +336,17 @@ class LatestTable:
         offset.date_snapshot(batch.stored_ns)
         for value in values:
             known = self.get(value.key)
-            if (
+            if value.correction is not None:
+                self._correct(value.correction)
+            elif (
                 known is None
                 or known.frame.entry_token < token
                 or offset.has(known.frame.batch.source, known.rank.seq, known.rank.seq, known.rank.hlc)
                 or not known.replaces(value)
             ):
                 self._keep(value)
+                if known is not None and known.correction is not None:
+                    self._correct(known.correction)
         if part.count and part.index + 1 == part.count and token:
             # Values with a lower token are either among its rows, or were stored after the token had risen.
             self._keys = {key: value for key, value in self._keys.items() if value[0].entry_token >= token}
@@ -288,7 +361,10 @@ class LatestTable:
         size = 0
         name = os.urandom(8)
         described: dict[bytes, bytes] = {}
-        for key, (frame, (_, seq, meta, payload, _, _)) in self._keys.items():
+        values = [LatestValue(*value) for value in self._keys.values()]
+        # A correction has a row of its own, after that of its first version.
+        values += [value.correction for value in values if value.correction is not None]
+        for frame, (key, seq, meta, payload, _, _), _ in values:
             more = ROW_BYTES + len(key or "") + len(meta) + len(payload) + len(frame.batch.seed)
             if size and size + more > PART_BYTES:
                 groups.append([])
@@ -347,10 +423,14 @@ def _head(batch: Batch) -> Batch:
     )
 
 
+def _correction(frame: _Frame, seq: int, meta: bytes, payload: bytes | None) -> LatestValue:
+    return LatestValue(frame, (batch_keys(meta)[0][0], seq, meta, payload or b"", None, False))
+
+
 def _value_of(batch: Batch, part: SnapshotPart, row: _Row, payload: bytes | None) -> LatestValue:
     events = newest_in_batch(row.meta, None, batch.route.addr.tag, row.producer, row.incarnation)
     # No later event would replace a value that is listed under another key.
-    if events is None or [event[0] for event in events] != [row.key]:
+    if events is None or batch_keys(row.meta)[0] != [row.key] or len(events) > 1:
         raise FrameRejected("snapshot", "a row has no event of its key")
     head = replace(
         _head(batch),
@@ -363,9 +443,10 @@ def _value_of(batch: Batch, part: SnapshotPart, row: _Row, payload: bytes | None
         hlc=capped_hlc(row.hlc, batch.first_stored_ns),
         description=part.schemas.get(row.schema_id, b""),
     )
-    *_, window_ns, is_provisional = events[0]
     token = fencing_token(batch)
-    return LatestValue(
-        _Frame(head, min(row.token, token), token, is_snapshot=True),
-        (row.key, row.seq, row.meta, payload or b"", window_ns, is_provisional),
-    )
+    frame = _Frame(head, min(row.token, token), token, is_snapshot=True)
+    if not events:
+        correction = _correction(frame, row.seq, row.meta, payload)
+        return correction._replace(correction=correction)
+    *_, window_ns, is_provisional = events[0]
+    return LatestValue(frame, (row.key, row.seq, row.meta, payload or b"", window_ns, is_provisional))

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable
 from functools import cached_property
 from itertools import groupby
 
+from msgspec.structs import replace
+
 from meshfold_mesh.base.producer_keys import run_key, source_key
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.scanner import Scanner
@@ -16,9 +18,15 @@ from meshfold_mesh.durable.reading.log_reader import LogReader
 from meshfold_mesh.durable.subscriptions.incoming import DurableReader
 from meshfold_mesh.durable.subscriptions.latest_follower import TURN_VALUES, LatestFollower
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
-from meshfold_native import batch_keys, split_key
+from meshfold_native import as_first_versions, batch_keys, split_key
 
 __all__ = ("LatestReader",)
+
+
+def _for_graph(value: LatestValue) -> Batch:
+    """The readers of a graph get no corrections, but these follow the current value of each key."""
+    batch = value.batch()
+    return batch if value.correction is None else replace(batch, meta=as_first_versions(batch.meta))
 
 
 class LatestReader(DurableReader):
@@ -92,7 +100,7 @@ class LatestReader(DurableReader):
                 await asyncio.sleep(0)
             own = unread.get(split_key(value.key)) if unread else None
             if not own or (value.rank.token, value.rank.hlc) > own:
-                await self._deliver(value.batch(), keep=keep)
+                await self._deliver(_for_graph(value), keep=keep)
                 delivered += 1
         return delivered
 

@@ -5,7 +5,7 @@ Everything that follows latest values uses it: `LatestReader` for a graph, and `
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected, GrantDenied, TooLarge
@@ -187,7 +187,10 @@ class LatestFollower:
                 for value in table
             }
 
-        await LatestBlocks(scanner, self._selection, add, ranks).read(index, index.newest_seq)
+        def times() -> Iterator[int]:
+            return (value.time for table in tables.values() for value in table)
+
+        await LatestBlocks(scanner, self._selection, add, ranks, times).read(index, index.newest_seq)
         return max((state.newest for state in index.states.values()), key=_seq_of)
 
     async def _include(self, loaded: LatestTables) -> list[LatestValue]:
@@ -198,9 +201,11 @@ class LatestFollower:
             for count, value in enumerate(stored, 1):
                 if not count % TURN_VALUES:
                     await asyncio.sleep(0)
-                rank = value.rank
-                is_applied = self._applied.has(value.frame.batch.source, rank.seq, rank.seq, rank.hlc)
-                if value.frame.entry_token >= table.token and not is_applied and table.add(value):
+                shown = value.correction or value
+                rank = shown.rank
+                is_applied = self._applied.has(shown.frame.batch.source, rank.seq, rank.seq, rank.hlc)
+                is_news = table.get(value.key) is not None or not value.is_withdrawn
+                if value.frame.entry_token >= table.token and not is_applied and table.add(value) and is_news:
                     values.append(value)
             table.token = max(table.token, stored.token)
         return values

@@ -8,7 +8,14 @@ import msgspec
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, has_gaps
 from meshfold_mesh.durable.ranges import coalesce, union
 from meshfold_mesh.durable.summary import INTERVALS_MAX, BlockEvents, BlockSummary, key_hash
-from meshfold_native import batch_intervals, batch_keys, batch_times, report_gaps, split_key
+from meshfold_native import (
+    batch_corrections,
+    batch_intervals,
+    batch_keys,
+    batch_times,
+    report_gaps,
+    split_key,
+)
 from meshfold_security import Header
 
 __all__ = ("BlockBuilder",)
@@ -26,6 +33,7 @@ class BlockBuilder:
         self.summary = summary
         self.keys: set[str | None] = set()
         self._intervals: list[tuple[int, int]] = []
+        self._corrections: list[tuple[int, int]] = []
         #: the newest event range of each producer id and incarnation
         self._newest: dict[tuple[bytes | None, bytes, bytes], BlockEvents] = {}
         #: the ids of the outages that have begun in the block and not ended, and the end of all other gaps
@@ -44,6 +52,8 @@ class BlockBuilder:
         summary.min_ns = min(summary.min_ns, min_ns)
         summary.max_ns = max(summary.max_ns, max_ns)
         self._add_times(meta, min_ns, max_ns)
+        if corrected := [(time_ns, time_ns) for _, time_ns in batch_corrections(meta)]:
+            self._corrections = coalesce(union([*self._corrections, *corrected]), INTERVALS_MAX)
         summary.max_hlc = max(summary.max_hlc, header.hlc)
         if len(self.keys) <= KEYS_MAX:
             self.keys.update(batch_keys(meta)[0])
@@ -90,7 +100,9 @@ class BlockBuilder:
     def without_keys(self) -> BlockSummary:
         """Return the summary of the batches so far."""
         intervals = coalesce(union(self._intervals), INTERVALS_MAX)
-        return msgspec.structs.replace(self.summary, intervals=intervals if len(intervals) > 1 else [])
+        return msgspec.structs.replace(
+            self.summary, intervals=intervals if len(intervals) > 1 else [], corrections=self._corrections
+        )
 
     def with_keys(self) -> BlockSummary:
         """Return the summary with the hashes of its keys, unless there are too many."""

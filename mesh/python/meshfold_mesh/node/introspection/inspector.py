@@ -301,6 +301,8 @@ class Inspector:
         selection: Selection,
         take: TakeEvents,
         timeout_s: float,
+        *,
+        replaced: bool = False,
     ) -> list[Gap]:
         """Pass the events of `Node.history` to a function in chunks, and return the gaps.
 
@@ -310,7 +312,7 @@ class Inspector:
         from meshfold_mesh.durable.history.reader import HistoryReader
 
         scanner = await self._store.routes.value_scanner(route, timeout_s)
-        return await HistoryReader(scanner, selection, Cursor()).run(take) or []
+        return await HistoryReader(scanner, selection, Cursor(), replaced=replaced).run(take) or []
 
     def follow_latest(
         self,

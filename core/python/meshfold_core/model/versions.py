@@ -1,0 +1,65 @@
+"""The versions of a reading or a result: a first event, and any number of replacements and withdrawals.
+
+The content of a route is the newest version of each, unless that is a withdrawal. Every version has its own
+timestamp, so the order of arrival does not matter.
+"""
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from meshfold_core.model.event import Event
+from meshfold_core.model.keys import FullKey
+from meshfold_native import correction_indices
+
+__all__ = ("CORRECTIONS_LEVEL", "CurrentVersions", "is_newer_version")
+
+#: The first format level that has corrections and reading ids.
+CORRECTIONS_LEVEL: Final = 5
+
+
+def _reading_of(event: Event[Any]) -> tuple[str, FullKey, int]:
+    """A query by key or time finds only the versions that agree in these, so no other one counts."""
+    return event.replaces or event.id, event.full_key, event.time
+
+
+def is_newer_version(event: Event[Any], known: Event[Any]) -> bool:
+    """Return whether an event takes the place of another."""
+    return (
+        event.version > 0
+        and _reading_of(event) == _reading_of(known)
+        and (event.version, event.id) > (known.version, known.id)
+    )
+
+
+class CurrentVersions:
+    """The newest of some corrections, for each reading or result."""
+
+    def __init__(self, events: Iterable[Event[Any]] = ()) -> None:
+        self._newest: dict[tuple[str, FullKey, int], Event[Any]] = {}
+        self._times: set[int] = set()
+        self.add(list(events))
+
+    def __len__(self) -> int:
+        return len(self._newest)
+
+    def add(self, events: list[Event[Any]]) -> None:
+        """Add the corrections among some events."""
+        for event in map(events.__getitem__, correction_indices(events)):
+            known = self._newest.get(reading := _reading_of(event))
+            if known is None or is_newer_version(event, known):
+                self._newest[reading] = event
+                self._times.add(event.time)
+
+    def newest(self, event: Event[Any]) -> Event[Any] | None:
+        """Return the newest correction of the same reading or result, if there is one."""
+        return self._newest.get(_reading_of(event)) if event.time in self._times else None
+
+    def is_current(self, event: Event[Any]) -> bool:
+        """Return whether an event belongs to the content. A correction that was not added does not."""
+        if (newest := self.newest(event)) is None:
+            return not event.is_correction
+        return not event.withdrawn and event.id == newest.id
+
+    def select[T](self, events: list[Event[T]]) -> list[Event[T]]:
+        """Return the current ones of some events."""
+        return list(filter(self.is_current, events)) if self or correction_indices(events) else events
