@@ -65,6 +65,8 @@ have settings instead. For what one machine carries, see [Sizing](../performance
 | {expression_text.py _CHARACTERS_MAX} characters and {expression_form.py DEPTH_MAX} levels |
 | the dead letters of a partition. It then [pauses](consumers.md#dead-letters) \
 | {dead_letters.py DEAD_MAX} or {dead_letters.py DEAD_BYTES_MAX bytes} |
+| the stored [corrections](consumers.md#corrections) that a new or rewound consumer applies. \
+It takes further ones for second versions | {subscriptions/versions.py VERSIONS_MAX} |
 | the producers in an offset. Beyond that, possible duplicates are tainted instead of dropped \
 | {capacity.py MESH_MEMBERS_MAX} |
 | `capacity` and `max_bytes` of a queue \

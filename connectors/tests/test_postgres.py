@@ -17,6 +17,7 @@ import pytest
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import declared, events_of, opened
 from connectors.tests.support.real_peers import Database
+from mesh.tests.support.versions import replace, withdraw
 from mesh.tests.support.window_results import hourly_result, result, store
 from meshfold.connectors import Postgres, Setup, Sink, Tls
 from meshfold.connectors.conformance import SinkConformance
@@ -534,3 +535,50 @@ async def test_fields_with_the_names_of_system_columns_are_renamed(peer: Table) 
         named = "SELECT count(*) FROM pg_prepared_statements"
         assert await vars(sink)["_connection"].fetchval(named) == 0
     assert await peer.query("SELECT xmin__, xmin_, ctid_ FROM numbers") == [(1.5, 2.5, 3)]
+
+
+@pytest.mark.parametrize("may_update", [True, False])
+async def test_corrections_replace_and_delete_rows_any_number_of_times(
+    peer: Table, monkeypatch: pytest.MonkeyPatch, may_update: bool
+) -> None:
+    async def write(*events: object) -> None:
+        """The table must never seem to have lost its last row."""
+        for _ in range(2):
+            async with opened(sink := peer.connector()(), RESULTS):
+                await sink.write(events, b"offset")
+        async with opened(peer.connector()(), RESULTS) as offset:
+            assert offset == b"offset"
+
+    async def nothing(_: object) -> str:
+        return "NOTHING"
+
+    if not may_update:
+        monkeypatch.setattr(Postgres, "_conflict_action", nothing)
+    graph = Graph()
+    first, second, third, unseen = (
+        graph.publish(RESULTS, value, time=10**9) for value in (1.0, 2.0, 3.0, 4.0)
+    )
+    await peer.start()
+    await write(first, second, third)
+    await write(withdrawal := withdraw(graph, third))
+    assert await peer.received() == [1.0, 2.0]
+    await write(replace(graph, replace(graph, first, 11.0), 21.0), replace(graph, unseen, 14.0), unseen)
+    assert await peer.received() == [2.0, 14.0, 21.0]
+    await write(replace(graph, withdrawal, 13.0), withdraw(graph, second))
+    rows = await peer.query("SELECT value, event_id FROM numbers ORDER BY value")
+    assert list(map(tuple, rows)) == [(13.0, third.id), (14.0, unseen.id), (21.0, first.id)]
+
+
+async def test_corrections_of_results_replace_final_and_provisional_rows(peer: Table) -> None:
+    graph = Graph()
+    final, provisional = (result(graph, RESULTS, minute, 1.0, final=minute == 1) for minute in (1, 2))
+    update = result(graph, RESULTS, 2, 2.0)
+    await peer.start()
+    async with opened(sink := peer.connector()(), RESULTS):
+        await sink.write([final, provisional, update], b"1")
+        corrections = [
+            replace(graph, final, 5.0, _result=(final.result_id, False)),
+            withdraw(graph, provisional, _result=(provisional.result_id, False)),
+        ]
+        await sink.write(corrections, b"2")
+    assert list(map(tuple, await peer.query("SELECT value, provisional FROM numbers"))) == [(5.0, False)]

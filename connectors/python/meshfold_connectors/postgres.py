@@ -30,9 +30,10 @@ from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import MARKS, bounds_of, last_updates, marks_of
+from meshfold_core.model.results import MARKS, bounds_of, first_id, last_updates, last_versions, marks_of
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.schema.codec import finite
+from meshfold_native import correction_indices
 
 __all__ = ("Postgres",)
 
@@ -65,11 +66,14 @@ class Postgres:
     table yourself, it needs a unique index on `(time, event_id)`, and `time` must be a `timestamptz` with
     microseconds. A field with the name of a system column, such as `xmin`, is written as `xmin_`.
 
+    A replacement updates the row of its first version, which keeps its `event_id`, and a withdrawal deletes
+    that row. Both happen in the transaction of their batch.
+
     A rewind of the sink updates the rows that differ from their events, which fills the columns of new
     fields. It leaves them alone if the database allows the sink no `UPDATE` of the table.
 
     With the first result of a window, the sink adds the columns `result_id` and `provisional`. Each result
-    has one row: an update replaces the provisional row atomically, and only a rewind replaces a final row.
+    has one row: an update replaces the provisional row atomically, and a correction the final one.
     When a rewind has ended, the sink deletes the superseded rows and inserts the recomputed ones in one
     transaction. With the first event that is tainted `STATE_PARTIAL` or `STATE_EARLY`, it adds the boolean
     column `state_partial` or `state_early`.
@@ -103,6 +107,7 @@ class Postgres:
 
     connection_settings = ("url", "password", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "postgresql://example@NAME/example"}
+    corrections = True
 
     def __init__(
         self,
@@ -183,6 +188,8 @@ class Postgres:
         self._columns = columns
         self._has_results = with_results
         on_conflict = await self._conflict_action()
+        #: whether an insert overwrites all rows of an earlier version
+        self._overwrites = on_conflict != "NOTHING" and self._layout.schema.kind != "arrow"
         self._insert = self._statement(columns, on_conflict)
         self._insert_with_piece = self._statement(columns, on_conflict, *PIECE_CLAUSES)
 
@@ -352,6 +359,7 @@ class Postgres:
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
+        events = last_versions(events)
         has_results = (self.provisional or self._has_results) and _has_any(events, "result_id")
         if has_results and not self._has_results:
             await self._use_columns(self._columns, with_results=True)
@@ -363,8 +371,8 @@ class Postgres:
             await self._use_bound_columns()
         planned = self._offset.plan(offset)
         try:
-            if has_results:
-                self._last_row = await self._write_results(last_updates(events), planned)
+            if has_results or correction_indices(list(events)):
+                self._last_row = await self._replace_rows(last_updates(events), planned)
             else:
                 # A savepoint lets an open transaction outlast a rejected row.
                 async with self._connection.transaction() if self._transaction else contextlib.nullcontext():
@@ -375,7 +383,7 @@ class Postgres:
                 raise
             if not state.startswith(_ROW_ERRORS):
                 raise self._table_error(error) from None
-            values = self._columns_of(events)
+            values = self._columns_of([event for event in events if not event.withdrawn])
             rows = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
             if await self._migrate(self._columns, rows):
                 return await self.write(events, offset)
@@ -440,43 +448,72 @@ class Postgres:
         """If the row that was written last is gone, let the newest row show whether the table is intact."""
         if self._last_row is None or await self._has_last_row():
             return self._last_row
-        order = f"{quoted(self._layout.time)} DESC, {quoted(self._id)} DESC"
-        newest = await self._connection.fetchrow(
-            f"SELECT {self._row_key} FROM {self._table} ORDER BY {order} LIMIT 1"
-        )
+        newest = await self._newest_row()
         await self._connection.execute(
             f"UPDATE {self._offsets} SET last_time = $4, last_id = $5"
             " WHERE (into_table, sink, route) = ($1, $2, $3)",
             *self._owner,
             *newest or (None, None),
         )
+        return newest
+
+    async def _newest_row(self) -> _RowKey | None:
+        order = f"{quoted(self._layout.time)} DESC, {quoted(self._id)} DESC"
+        newest = await self._connection.fetchrow(
+            f"SELECT {self._row_key} FROM {self._table} ORDER BY {order} LIMIT 1"
+        )
         return None if newest is None else (newest[0], newest[1])
 
-    async def _write_results(self, events: Sequence[Event[Any]], offset: OffsetWrite) -> _RowKey | None:
-        """Replace the provisional rows of the events. Return the row that was written last."""
+    async def _replace_rows(self, events: Sequence[Event[Any]], offset: OffsetWrite) -> _RowKey | None:
+        """Write events in place of their provisional rows and earlier versions. Return the last row."""
         connection = self._connection
-        time, device, result_id, provisional = map(
-            quoted, (self._layout.time, self._layout.device, *self._result_columns)
-        )
         async with connection.transaction():
             await self._lock()
-            stored = await connection.fetch(
-                f"SELECT {self._row_key}, {device}, {result_id}, {provisional} FROM {self._table}"
-                f" WHERE {time} = ANY($1) AND {result_id} = ANY($2)",
-                list({_time_of(event.time) for event in events}),
-                [signed(event.result_id) for event in events if event.result_id is not None],
-            )
-            inserted, replaced = changes(events, (StoredRow(*row) for row in stored))
-            keys = [(row.time, row.id) for row in replaced]
+            stored = await self._rows_of_results(events)
+            inserted, replaced = changes(events, stored)
+            inserted = [event for event in inserted if not event.withdrawn]
+            keys = [(row.time, row.id) for row in replaced] + await self._rows_of_earlier_versions(events)
             if keys:
                 await connection.execute(
                     f"DELETE FROM {self._table} WHERE ({self._row_key})"
                     " IN (SELECT * FROM unnest($1::timestamptz[], $2::text[]))",
                     *zip(*keys, strict=True),
                 )
-            # A batch that changes nothing has found the rows of its results.
-            kept = self._last_row or next(((row[0], row[1]) for row in stored), None)
-            return await self._write_rows(inserted, offset, None if kept in keys else kept)
+            kept = None if self._last_row in keys else self._last_row
+            if kept is None and not inserted:
+                kept = await self._newest_row()
+            return await self._write_rows(inserted, offset, kept)
+
+    async def _rows_of_results(self, events: Sequence[Event[Any]]) -> list[StoredRow]:
+        results = [event for event in events if event.result_id is not None]
+        if not (results and self._has_results):
+            return []
+        time, device, result_id, provisional = map(
+            quoted, (self._layout.time, self._layout.device, *self._result_columns)
+        )
+        rows = await self._connection.fetch(
+            f"SELECT {self._row_key}, {device}, {result_id}, {provisional} FROM {self._table}"
+            f" WHERE {time} = ANY($1) AND {result_id} = ANY($2)",
+            list({_time_of(event.time) for event in results}),
+            [signed(event.result_id) for event in results],
+        )
+        return [StoredRow(*row) for row in rows]
+
+    async def _rows_of_earlier_versions(self, events: Sequence[Event[Any]]) -> list[_RowKey]:
+        """Return the rows that corrections remove, and that no insert overwrites."""
+        removing = [event for event in events if event.withdrawn or (event.replaces and not self._overwrites)]
+        if not removing:
+            return []
+        time, device, own_id = map(quoted, (self._layout.time, self._layout.device, self._id))
+        rows = await self._connection.fetch(
+            f"SELECT {self._row_key}, {device} FROM {self._table}"
+            f" WHERE {time} = ANY($1) AND split_part({own_id}, '/', 1) = ANY($2)",
+            list({_time_of(event.time) for event in removing}),
+            [event.replaces for event in removing],
+        )
+        # Another site could name the ids of any events.
+        named = {(event.replaces, event.device) for event in removing}
+        return [(row[0], row[1]) for row in rows if (row[1].partition("/")[0], row[2]) in named]
 
     async def _write_rows(
         self, events: Sequence[Event[Any]], offset: OffsetWrite, before: _RowKey | None
@@ -512,13 +549,13 @@ class Postgres:
         """Return the values of the rows for each column."""
         layout = self._layout
         columns: dict[str, list[Any]] | None = layout.table_columns(events)
-        ids = [event.id for event in events]
+        ids = [event.replaces or event.id for event in events]
         if columns is None:
             rows = [
                 (event, place, row) for event in events for place, row in enumerate(layout.table_rows(event))
             ]
             events = [event for event, _, _ in rows]
-            ids = [f"{event.id}/{place}" if place else event.id for event, place, _ in rows]
+            ids = [f"{first_id(event)}/{place}" if place else first_id(event) for event, place, _ in rows]
             columns = {name: [row.get(name) for _, _, row in rows] for name in layout.fields}
         # Decoded JSON has neither bytes nor NaN.
         for name, values in () if layout.schema.kind == "json" else list(columns.items()):

@@ -1,7 +1,8 @@
 """Decides which rows of a PostgreSQL table the updates of window results replace.
 
-Each row keeps the id of its event. A provisional row is replaced by the next update of its result. A final
-row is never replaced, so the results of two producers that have the same `result_id` are both kept.
+Each row keeps the id of its first version. A provisional row is replaced by the next update of its result.
+Only a correction replaces a final row, so the results of two producers that have the same `result_id` are
+both kept.
 """
 
 from collections import defaultdict

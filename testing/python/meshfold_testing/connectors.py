@@ -13,6 +13,8 @@ from typing import Any, Final
 
 from meshfold_core.durations import Instant
 from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Taint
+from meshfold_core.model.results import first_id
 from meshfold_core.ports.connectors import Reading, Readings, Setup, Sink, Source
 
 __all__ = ("SimulatedSink", "SimulatedSource")
@@ -121,7 +123,9 @@ class _SourceConnector:
 class SimulatedSink:
     """The database or the broker behind a sink. Get one from `GatewayApp.sink`.
 
-    It stores its offset with its events, so it has each event once. It gets only final results.
+    It stores its offset with its events, so it has each event once. It gets only final results. Like a
+    database, it applies corrections: a replacement takes the place of its earlier version, and a withdrawal
+    removes that. In a gateway file, it does so only if the connector that it stands for does.
     """
 
     def __init__(self) -> None:
@@ -135,13 +139,20 @@ class SimulatedSink:
         """The values of `events`."""
         return [event.value for event in self.events]
 
-    def connector(self) -> Sink:
-        """Return a connector that writes to this sink, as for `Node.sink`."""
-        return _SinkConnector(self.events, self._offsets)
+    def connector(self, *, applies_corrections: bool = True) -> Sink:
+        """Return a connector that writes to this sink, as for `Node.sink`.
+
+        :param applies_corrections: with False, it is like a broker. It gets corrections only on request, and
+            appends them to `events`
+        """
+        return _SinkConnector(self.events, self._offsets, corrections=applies_corrections or None)
 
 
 class _SinkConnector:
-    def __init__(self, events: list[Event[Any]], offsets: dict[str, bytes]) -> None:
+    def __init__(
+        self, events: list[Event[Any]], offsets: dict[str, bytes], *, corrections: bool | None
+    ) -> None:
+        self.corrections = corrections
         self._events = events
         self._offsets = offsets
         self._client = ""
@@ -151,7 +162,11 @@ class _SinkConnector:
         return self._offsets.get(self._client, b"")
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
-        self._events.extend(events)
+        if self.corrections and any(e.replaces or Taint.DELIVERY_DUPLICATED in e.taints for e in events):
+            current = {(event.device, first_id(event)): event for event in (*self._events, *events)}
+            self._events[:] = [event for event in current.values() if not event.withdrawn]
+        else:
+            self._events.extend(events)
         self._offsets[self._client] = offset
 
     async def close(self) -> None:

@@ -139,7 +139,9 @@ class GatewayApp:
         if name in self._own[kind]:
             return self._own[kind][name]()
         if kind == "sink":
-            return self._sinks.setdefault(name, SimulatedSink()).connector()
+            return self._sinks.setdefault(name, SimulatedSink()).connector(
+                applies_corrections=bool(getattr(connector, "corrections", False))
+            )
         return self._sources.setdefault(name, SimulatedSource()).connector(
             replays=connector.replays, kinds=getattr(connector, "kinds", ())
         )

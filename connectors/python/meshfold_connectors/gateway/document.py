@@ -76,6 +76,7 @@ class SinkEntry(_Entry, frozen=True, kw_only=True):
     batch: int | None = None
     linger: str | float | None = None
     timeout: str | float | None = None
+    corrections: bool | None = None
     #: whether its messages may return to it through a source of the file
     allow_loop: bool = False
 

@@ -339,6 +339,12 @@ class Sink(Protocol):
     A sink gets only final results, unless it has an attribute `provisional` that is true. It must then
     replace each provisional event with the next event that has the same route, device and `result_id`.
 
+    A sink gets corrections if it has an attribute `corrections` that is true, or if `Node.sink` asks for
+    them. An event with `replaces` then takes the place of the earlier versions of that id, which the sink may
+    never have had, and one that is `withdrawn` removes them. No version follows a newer one. Set the
+    attribute to None if the sink can pass corrections on, but only its user knows whether they are wanted.
+    A rewind then also sends it the withdrawals.
+
     A sink can have an attribute `is_disconnected`, which is true if its peer has closed the idle connection.
     The node then reopens it before the next write, which is no failure.
     """

@@ -174,13 +174,21 @@ class SinkOptions:
         batch: int | None = None,
         linger: Duration | None = None,
         timeout: Duration = "30s",
+        corrections: bool | None = None,
     ) -> SinkOptions:
         """Validate the arguments. It raises `WiringError` as documented for `Node.sink`."""
         _check(name, sink, Sink, of)
         batch = getattr(sink, "batch", 1000) if batch is None else batch
         linger = getattr(sink, "linger", 0) if linger is None else linger
         spec = HandlerSpec.of(
-            len, name, 1, retry, batch, linger, provisional=getattr(sink, "provisional", False)
+            len,
+            name,
+            1,
+            retry,
+            batch,
+            linger,
+            provisional=getattr(sink, "provisional", False),
+            corrections=getattr(sink, "corrections", None) if corrections is None else corrections,
         )
         calls = replace(spec, is_async=True, takes_events=True)
         consumer = ConsumerOptions.of(name, retry=calls.retry, since=since, failover=failover, lease=lease)

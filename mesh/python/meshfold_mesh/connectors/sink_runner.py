@@ -4,7 +4,7 @@ The peer can store the offset together with the events. It then determines where
 
 Invariants:
 - An offset that is sent to the peer covers only events that were written, are part of the same call, or are
-  dead letters in a checkpoint.
+  dead letters or skipped corrections in a checkpoint.
 - The offset also lists the dead letters that the call redrives. The next call waits until their removal is in
   a checkpoint.
 - The peer's offset takes precedence, unless the checkpoint has already recorded it and is newer. This also
@@ -102,6 +102,12 @@ class SinkDefinition(HandlerDefinition):
         self.sink = sink
         self.omits_fields = bool(options.route.placeholders)
         self.timeout_s = options.timeout_s
+        declared = getattr(sink, "corrections", False)
+        if declared and self.spec.corrections:
+            # Its peer may have events of an earlier consumer.
+            self.withdrawals = "always"
+        elif declared is None and self.spec.corrections is None:
+            self.withdrawals = "rewinds"
         #: The counters of this process.
         self.tally = Counter[str]()
         self.phase: Literal["connecting", "connected", "standby"] = (
@@ -622,7 +628,7 @@ class SinkRunner(HandlerRunner):
         taken = self._queue.taken
         events = [event for run in taken for event in run.events]
         state = self._state
-        if state.has_unsaved_letters or self._has_redriven:
+        if state.has_unsaved_omissions or self._has_redriven:
             await state.commit()
         redriven = [run.ticket.id for run in taken if isinstance(run.ticket, DeadLetterRecord)]
         self._has_redriven = bool(redriven)

@@ -67,7 +67,8 @@ class Consumer(ABC):
         they are not zero: attempts that `failed`; events that were `missed` in the store, `recovered` later,
         `refused` by their route, `invalid` beyond their producer's share of dead letters, `late` for their
         window, `reordered` by a refill of the store, or `skipped` by an operator; dead
-        letters that were `redriven` or `discarded`; `lost_commits`; and `states_dropped` by a new version.
+        letters that were `redriven` or `discarded`; `skipped_corrections`; `lost_commits`; and
+        `states_dropped` by a new version.
         """
 
     @property

@@ -414,6 +414,8 @@ class DeadLetters:
         """Return a readable form of the event's value, or else the first bytes of its payload."""
         if (event := self.event_of(letter)) is None:
             return "(it has no event that could be delivered again)"
+        if event.withdrawn:
+            return f"(it withdraws {event.replaces})"
         if (payload := event.payload) is None:
             return "(its payload is lazy)" if event.payload_reference else "(its payload was not kept)"
         try:

@@ -15,6 +15,7 @@ from meshfold_mesh.consumers.local_consumer import LocalConsumer
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.recent_losses import recent_losses
 from meshfold_mesh.consumers.runner import TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.skipped_corrections import SKIPPED_CORRECTIONS, stale_gauges
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.gaps import ROWS_REPORTED_MAX, TaskGaps
@@ -38,6 +39,7 @@ COUNTERS: Final = (
     "skipped",
     "invalid",
     "reordered",
+    SKIPPED_CORRECTIONS,
 )
 
 
@@ -151,7 +153,7 @@ def _row(runner: TaskRunner, now_ms: int, *, with_progress: bool) -> TaskRow:
         gaps=gaps,
         inputs=[route.tag for route in task.inputs[:TAGS_MAX]],
         outputs=[route.tag for route in task.outputs[:TAGS_MAX]],
-        gauges=runner.gauges() | {"dead_letters": runner.dead_events()},
+        gauges=runner.gauges() | {"dead_letters": runner.dead_events()} | stale_gauges(runner.counters),
         progress=runner.progress(runner.offset()) if with_progress else None,
         oldest_job_s=0.0 if queue is None else max(0.0, queue.oldest_age),
     )

@@ -12,9 +12,10 @@ from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry, plain_retry
+from meshfold_core.model.route import Route
 from meshfold_mesh.base.partition_key import Key
 
-__all__ = ("HandlerSpec",)
+__all__ = ("HandlerSpec", "check_corrections")
 
 CONCURRENCY_MAX: Final = 1024
 BATCH_MAX: Final = 65_536
@@ -40,6 +41,8 @@ class HandlerSpec:
     key_by: Key = None
     #: Whether the function also receives provisional results.
     provisional: bool = False
+    #: Whether it has asked for corrections or declined them, or None for neither.
+    corrections: bool | None = None
 
     @classmethod
     def of(
@@ -53,6 +56,7 @@ class HandlerSpec:
         key_by: Key = None,
         *,
         provisional: bool = False,
+        corrections: bool | None = None,
     ) -> HandlerSpec:
         """Validate the arguments of `Node.on`.
 
@@ -82,7 +86,34 @@ class HandlerSpec:
             _seconds(linger),
             key_by,
             provisional,
+            check_corrections(corrections),
         )
+
+    def require_usable_corrections(self, route: Route[Any]) -> None:
+        """Raise `WiringError` if the function has asked for corrections, and could not apply them."""
+        if not self.corrections:
+            return
+        if not route.has_history:
+            what = f"{route.text} does not store its events, so it has no corrections"
+            fix = 'declare the route with retention="7d"'
+        elif not self.takes_events:
+            what = f"{self.name} takes values, so it cannot tell which event a correction replaces"
+            fix = "annotate its parameter as `Event`"
+        elif self.key_by is not None:
+            what = "with key_by=, a correction could reach another partition than the event that it replaces"
+            fix = "publish the events with that key, and remove key_by="
+        else:
+            return
+        raise WiringError(what, fix=fix, item="corrections")
+
+
+def check_corrections(corrections: object) -> bool | None:
+    """Return the argument `corrections` of a consumer. Raises `WiringError` if it is invalid."""
+    if corrections is not None and not isinstance(corrections, bool):
+        raise WiringError(
+            f"corrections cannot be {corrections!r:.80}", fix="pass True or False", item="corrections"
+        )
+    return corrections
 
 
 def _check_number(option: str, number: object, most: int) -> None:

@@ -318,11 +318,49 @@ class DurableLog:
         own: bool,
         since_ns: int = 0,
     ) -> StoredTimes:
-        """Read the event times that are stored after an offset, which it changes. See `StoredTimes.read`."""
-        reader = self.follow(routes, offset, own=own, counts_rejections=False)
-        return await StoredTimes.read(
-            reader, self._me.clock.now_ms() * 10**6, lambda: self.policy_sync.is_online, input_time, since_ns
+        """Read the event times that are stored after an offset. See `scan`."""
+        times = StoredTimes(input_time, since_ns)
+        await self.scan(
+            routes,
+            offset,
+            lambda batch: times.add(batch, is_own=own and batch.sender == self.opener.tag),
+            own=own,
         )
+        return times
+
+    async def scan(
+        self,
+        routes: Sequence[Route[Any]],
+        offset: ReaderOffset,
+        take: Callable[[Batch], object],
+        *,
+        own: bool,
+    ) -> None:
+        """Pass on what is stored now after an offset, which it changes, ahead of the reader that needs it.
+
+        It ends early at an error, which that reader meets as well. A node that is offline reads its outboxes.
+
+        :param take: gets the batches, and the progress reports that have gaps
+        """
+        now_ns = self._me.clock.now_ms() * 10**6
+        async with self.follow(routes, offset, own=own, counts_rejections=False) as reader:
+            reader.include_gaps()
+            with contextlib.suppress(MeshfoldError):
+                while not reader.caught_up:
+                    batch = await reader.poll(join=True)
+                    if batch is None:
+                        if reader.reads_outboxes and not (self.policy_sync.is_online or reader.has_own_rows):
+                            break
+                        continue
+                    take(batch)
+                    # The producers may be faster than this reader.
+                    newest = (state.newest.time_ns for state in reader.route_states.values())
+                    if (
+                        batch.seq
+                        and batch.stored_ns > now_ns
+                        and batch.stored_ns > (now_ns := max([now_ns, *newest]))
+                    ):
+                        break
 
     def batches(
         self,

@@ -433,6 +433,7 @@ class Node:
         key_version: int = 1,
         lease: Duration = LEASE_S,
         provisional: bool = False,
+        corrections: bool | None = None,
     ) -> OnDecorator[Any, Any]:
         """Register a function as the handler of a route's events: `@node.on(orders)`.
 
@@ -481,6 +482,10 @@ class Node:
         :param lease: the failover timeout, as for `pipeline`
         :param provisional: also call the function with the provisional results of windows. All updates of a
             result have the same `result_id`. By default, it gets only the final one
+        :param corrections: whether the function gets the replacements and withdrawals of events that it has
+            already had; see `Event.replaces`. True needs a function of events, and no `key_by`. By default,
+            it skips them, and `meshfold status` says so. False skips them silently. Of the events that are
+            stored when it is first declared or rewound, it always gets the current versions
         :raises WiringError: if an option is invalid; if `since`, `failover` or `partitions` is passed for a
             route without `retention`; if the function is a generator or does not take exactly one argument;
             or if this node already has a consumer with this name. On a route without `retention`, a name must
@@ -515,7 +520,9 @@ class Node:
                 linger,
                 key_by,
                 provisional=provisional,
+                corrections=corrections,
             )
+            spec.require_usable_corrections(r)
             options = None
             if r.has_history:
                 from meshfold_mesh.consumers.options import ConsumerOptions
@@ -1054,6 +1061,7 @@ class Node:
         batch: int | None = None,
         linger: Duration | None = None,
         timeout: Duration = "30s",
+        corrections: bool | None = None,
     ) -> Consumer:
         """Run a sink connector, which writes the events of a durable route to an external system.
 
@@ -1085,6 +1093,8 @@ class Node:
             Without one, events are written at once, but at most ten batches a second that are not full.
             A sink that stops writes its batch without waiting
         :param timeout: the time after which a write counts as failed
+        :param corrections: whether the sink gets corrections, as for `on`. Defaults to the sink's attribute
+            `corrections`, which is true for `Postgres`, `Influx` and `Parquet`
         :raises WiringError: if an argument is invalid, the name is already in use, the route is not durable,
             or this node is a replica
         :raises GrantDenied: in the same cases as `on`
@@ -1102,6 +1112,7 @@ class Node:
             batch=batch,
             linger=linger,
             timeout=timeout,
+            corrections=corrections,
         )
         return self._consumers.sink(name, sink, options)
 

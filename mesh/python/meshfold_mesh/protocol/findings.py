@@ -314,6 +314,21 @@ def _of_consumers(reports: Mapping[str, Report]) -> Iterator[Problem]:
         yield from filter(None, (dead_letter_problem(reports[name].name, row, tasks) for name, row in rows))
         if node_gaps := [(name, row.gaps) for name, row in rows if row.gaps is not None]:
             yield gap_problem(node_gaps[0][0], consumer, [gaps for _, gaps in node_gaps], failover=not owner)
+        if stale := [(name, row) for name, row in rows if "stale_since_s" in row.gauges]:
+            yield _stale_problem(stale[0][0], [row for _, row in stale], owner)
+
+
+def _stale_problem(node: str, tasks: Sequence[TaskRow], owner: str) -> Problem:
+    """Return the warning for tasks that have skipped corrections without having declined them."""
+    consumer = tasks[0].consumer
+    kind = tasks[0].kind
+    count = sum(task.counters.get("skipped_corrections", 0) for task in tasks)
+    text = f"{node}: the {kind} {consumer} has outdated values, because it skips corrections: {count}"
+    fix = "declare it with corrections=True to get further ones, or with corrections=False to decline them"
+    if kind != "queue":
+        since_ns = min(task.gauges["stale_since_s"] for task in tasks) * 10**9
+        fix = f"to send it the current values, run `{rewind_command(consumer, since_ns, owner)}`; {fix}"
+    return Problem(ProblemKind.TASKS, node, f"{consumer} corrections", text, fix, "warning")
 
 
 def _of_spans(report: Report) -> Iterator[Problem]:

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch
 from meshfold_core.model.event import Event
@@ -30,12 +30,17 @@ from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.durable.reading.offset_tracker import OffsetTracker, OpenBatch
 from meshfold_mesh.durable.reading.seeker import Seeker
 from meshfold_mesh.durable.subscriptions.accounts import Account, Accounts
+from meshfold_mesh.durable.subscriptions.versions import CorrectionScan
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.supersessions import NEVER
+from meshfold_native import correction_indices
 from meshfold_security import Header
 
-__all__ = ("HandlerInputs", "ReadBatch", "StoredTicket")
+__all__ = ("HandlerInputs", "ReadBatch", "StoredTicket", "Withdrawals")
+
+#: When a consumer gets the withdrawals of its backlog. A new one has had nothing that they could withdraw.
+type Withdrawals = Literal["never", "rewinds", "always"]
 
 #: Seconds between two checks of the schema of a route whose events need a newer program.
 NEWER_S: Final = 5.0
@@ -102,6 +107,8 @@ class HandlerInputs:
         self.before_decoding: Callable[[Batch], Awaitable[None]] | None = None
         #: Returns whether to leave a batch to a later run. It is asked before and after decoding.
         self.defers: Callable[[Batch, Sequence[Event[Any]]], bool] | None = None
+        self.withdrawals: Withdrawals = "never"
+        self._scan = CorrectionScan(context.log, route)
         #: the rewinds whose superseded results it skips
         self.supersessions = state.commands.supersessions
         start = state.head.offset_in(route, state.offset.offset)
@@ -127,6 +134,8 @@ class HandlerInputs:
         #: whether an earlier run may have delivered the next events
         self.redelivers = not exact
         self.progress = OffsetTracker()
+        starts_now = self._start.since_ns and self._options.start.kind == "now"
+        self._state.versions.start_at(None if starts_now else self._start)
         self.accounts.withdraw_pending()
 
     def offset(self) -> ReaderOffset:
@@ -175,6 +184,7 @@ class HandlerInputs:
         if self.caught_up:
             self.redelivers = False
             self._start.again = []
+            self._state.versions.end_backlog(is_finished=False)
         before = self._mark()
         if self._seeker is None:
             batch = await log_reader.poll(join=not self._state.commands.skip_rules)
@@ -223,10 +233,11 @@ class HandlerInputs:
             return None
         if self._defer(opened, events):
             return None
+        await self._learn_versions(batch, events)
         if self._start.again:
             # An earlier run finished these events, although it did not finish all earlier ones.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
-        events = self._unskipped(batch, events)
+        events = self._wanted(batch, events)
         pending = opened.pending = {event.seq for event in events}
         if not pending:
             self._close(opened)
@@ -243,6 +254,27 @@ class HandlerInputs:
         self._state.changed.set()
         return True
 
+    async def _learn_versions(self, batch: Batch, events: list[Event[Any]]) -> None:
+        """Collect the stored corrections, if they decide about these events, which must be open."""
+        state = self._state
+        if state.versions.needs_stored(batch, events):
+            stored = await self._scan.read(own=self._reads_outboxes)
+            is_rewound = self.withdrawals == "rewinds" and state.counters["read"] > 0
+            with_withdrawals = is_rewound or self.withdrawals == "always"
+            if state.versions.learn(stored, state.commands.skip_rules, with_withdrawals=with_withdrawals):
+                await state.commit()
+
+    def _wanted(self, batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
+        """Return the events that become open. A correction ends the dead letters of its earlier versions."""
+        dead = self._state.dead
+        versions = self._state.versions
+        wanted = versions.select(self._unskipped(batch, events))
+        if len(dead) and correction_indices(events):
+            letters = ((letter, dead.event_of(letter)) for letter in dead.find())
+            outdated = [letter for letter, event in letters if event and versions.is_outdated(event)]
+            dead.remove(outdated, "read_again")
+        return wanted
+
     def _unskipped(self, batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
         if not self._provisional:
             events = [event for event in events if not event.provisional]
@@ -255,10 +287,11 @@ class HandlerInputs:
         self._state.counters[SKIPPED_BY_TIME] += count
         return [event for event in events if event.seq not in numbers]
 
-    def expire_skip_rules(self) -> None:
+    def end_backlog(self) -> None:
         """Call it when the handler has caught up. Without the broker, there may be further stored events."""
         if self._context.log.reachable and self.progress.is_idle and not self.progress.has_deferred:
             self._state.commands.expire_skip_rules(self._context.me.clock.physical.now()[0])
+            self._state.versions.end_backlog(is_finished=True)
 
     def _count_gaps(self, batch: Batch) -> None:
         if batch.findings.missed:
@@ -340,9 +373,10 @@ class HandlerInputs:
         description = self._intake.description_of(ticket.opened.batch)
         (event,) = self._stored_events(ticket.opened.part(seq, seq))
         self._finish_failed(ticket, seq, is_shared)
-        self._state.dead.add(
-            event, description, reason, attempts=attempts, is_shared=is_shared, is_unfetched=is_unfetched
-        )
+        if not self._state.versions.is_outdated(event):
+            self._state.dead.add(
+                event, description, reason, attempts=attempts, is_shared=is_shared, is_unfetched=is_unfetched
+            )
 
     def reject_invalid(self, read: ReadBatch, reasons: Mapping[int, str]) -> None:
         """Turn invalid open events into dead letters, or skip those beyond their producer's share."""

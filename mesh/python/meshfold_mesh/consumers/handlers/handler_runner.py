@@ -30,7 +30,12 @@ from meshfold_mesh.consumers.commands import (
 )
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters, Removal
 from meshfold_mesh.consumers.handlers.crash_loop_detector import STRIKES_MAX, CrashLoopDetector
-from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
+from meshfold_mesh.consumers.handlers.handler_inputs import (
+    HandlerInputs,
+    ReadBatch,
+    StoredTicket,
+    Withdrawals,
+)
 from meshfold_mesh.consumers.handlers.handler_state import HandlerHeader, HandlerState
 from meshfold_mesh.consumers.handlers.partition_inputs import HandlerPartitionInputs
 from meshfold_mesh.consumers.options import ConsumerOptions
@@ -38,6 +43,7 @@ from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.skipped_corrections import STALE_SINCE
 from meshfold_mesh.consumers.supervisor import is_transient
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.handler_calls import RETRY_FOREVER, EventQueue, HandlerCalls
@@ -98,6 +104,7 @@ class HandlerDefinition(TaskDefinition):
         self.route = route
         self.spec = spec
         self.partitioner = partitioner
+        self.withdrawals: Withdrawals = "rewinds" if spec.corrections else "never"
         #: the events that this process has not delivered, by reason
         self.dropped = Counter[str]()
         self._runner: HandlerRunner | None = None
@@ -148,6 +155,9 @@ class HandlerDefinition(TaskDefinition):
             head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
         if offset is None:
             return head.parts
+        earlier = (HandlerHeader.of(self.name, parts).counters for parts in offset.previous)
+        if stale_ns := [counters[STALE_SINCE] for counters in earlier if STALE_SINCE in counters]:
+            head.counters[STALE_SINCE] = min(stale_ns)
         head = HandlerHeader(self.route.address, head.counters, exact=False, skipped=head.skipped)
         return head.parts | SavedOffset.parts_of(offset.offset)
 
@@ -193,9 +203,10 @@ class HandlerRunner(TaskRunner):
             definition.name,
             route,
             checkpoints,
-            self._offset_to_save,
-            lambda: self._outputs.take(is_calling=self._calls.is_calling),
-            lambda: self._inputs.unseen()["epoch_unknown"],
+            offset=self._offset_to_save,
+            outputs=lambda: self._outputs.take(is_calling=self._calls.is_calling),
+            unreadable=lambda: self._inputs.unseen()["epoch_unknown"],
+            corrections=definition.spec.corrections,
         )
         self.counters = self._state.counters
         self.totals = context.totals(definition.name.task)
@@ -211,6 +222,7 @@ class HandlerRunner(TaskRunner):
             if definition.partitioner is None
             else HandlerPartitionInputs(*reading, int(definition.name.task), provisional=provisional)
         )
+        self._inputs.withdrawals = definition.withdrawals
         self._guard = CrashLoopDetector(
             self._state.head.crashes, self._state.commit, has_survived=has_survived
         )
@@ -307,7 +319,7 @@ class HandlerRunner(TaskRunner):
                 self._take(read)
                 self._has_started.set()
             elif inputs.caught_up:
-                inputs.expire_skip_rules()
+                inputs.end_backlog()
                 self._has_started.set()
                 if self._guard.finished(0, is_through=inputs.progress.is_idle and not self._redriving):
                     self._state.changed.set()
@@ -350,7 +362,7 @@ class HandlerRunner(TaskRunner):
                 usable.append(event)
         if usable:
             self._deliver(usable, read)
-            self._newest = usable[-1]
+            self._newest = self._newest if usable[-1].is_correction else usable[-1]
         if invalid:
             self._inputs.reject_invalid(read, invalid)
             self._finished(len(invalid))
@@ -479,7 +491,7 @@ class HandlerRunner(TaskRunner):
         event = self.dead.event_of(letter)
         if event is None or not route.addr.covers(event.route.addr):
             return None
-        if event.payload is None and event.payload_reference is None:
+        if event.payload is None and event.payload_reference is None and not event.withdrawn:
             return None
         item = converted_item(
             event, self.dead.description_of(letter), omits_fields=self.definition.omits_fields
@@ -591,6 +603,7 @@ class HandlerRunner(TaskRunner):
                 self._state.partition.discard_earlier_assignments()
         if not command.is_forward:
             self.commands.gaps.recompute(command.time_ns or 0)
+            self._state.skipped.rewind(command.time_ns or 0)
             self._apply_supersessions()
         self._state.counters["skipped"] += skipped or 0
         return CommandResult(command.id, skipped)

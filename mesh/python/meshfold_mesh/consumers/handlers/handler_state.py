@@ -22,6 +22,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.consumer_versions import ConsumerVersions
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.denied_input import DeniedInput
 from meshfold_mesh.consumers.handlers.crash_loop_detector import CrashHistory
@@ -30,6 +31,7 @@ from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.consumers.runner import RunContext, producer_shares
+from meshfold_mesh.consumers.skipped_corrections import STALE_SINCE, SkippedCorrections
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.consumer_names import TaskName
@@ -105,6 +107,7 @@ class HandlerState:
     :param offset: returns the current offset, or None until the first event is found
     :param outputs: returns the addresses on which the function may have published since the previous call
     :param unreadable: see `DeniedInput`
+    :param corrections: see `HandlerSpec.corrections`
     :raises WiringError: if the checkpoint belongs to a pipeline or a queue
     :raises StoreDamaged: if the checkpoint is invalid
     """
@@ -115,9 +118,11 @@ class HandlerState:
         name: TaskName,
         route: Route[Any],
         checkpoints: Checkpoints,
+        *,
         offset: Callable[[], ReaderOffset | None],
         outputs: Callable[[], set[str]],
         unreadable: Callable[[], int],
+        corrections: bool | None,
     ) -> None:
         saved = checkpoints.state.parts
         self._context = context
@@ -139,11 +144,14 @@ class HandlerState:
                 format_level=lambda: context.me.format_level,
             )
             self.commands = AppliedCommands.of(saved)
+            self.counters = Counter(self.head.counters)
+            self.skipped = SkippedCorrections(self.counters, corrections=corrections)
+            self.versions = ConsumerVersions(saved, has_asked=bool(corrections), on_skipped=self.skipped.add)
         except msgspec.MsgspecError as error:
             raise StoreDamaged(
                 f"the checkpoint of {name.consumer} is not valid: {error}", path=name.text, offset=0
             ) from None
-        self.counters = Counter(self.head.counters)
+        self._saved_stale_ns = self.counters[STALE_SINCE]
         if checkpoints.lost:
             self.counters["lost_commits"] += checkpoints.lost
         self.acknowledger = Acknowledger(context.log, route, processed=self._offset)
@@ -168,9 +176,10 @@ class HandlerState:
         return self._checkpoints.state.parts
 
     @property
-    def has_unsaved_letters(self) -> bool:
-        """Whether a dead letter is in no stored checkpoint."""
-        return self._is_saving_letters or self.dead.has_unsaved_letters
+    def has_unsaved_omissions(self) -> bool:
+        """Whether a dead letter, or the earliest skipped correction, is in no stored checkpoint."""
+        has_letters = self._is_saving_letters or self.dead.has_unsaved_letters
+        return has_letters or self.counters[STALE_SINCE] != self._saved_stale_ns
 
     async def commit(self) -> None:
         """Wait until all changes so far are in a checkpoint.
@@ -245,6 +254,7 @@ class HandlerState:
         await checkpoints.commit(parts, [], checkpoints.producer_id, 0, rewrite)
         self.offset.committed()
         self._is_saving_letters = False
+        self._saved_stale_ns = self.head.counters.get(STALE_SINCE, 0)
 
         # 4. Notify the waiting callers and the producers.
         for waiter in self._waiting[:waiting]:
@@ -269,6 +279,7 @@ class HandlerState:
             **self.offset.capture(offset, whole=whole),
             **self.dead.save(whole=whole),
             **self.commands.parts,
+            **self.versions.parts,
         }
 
     async def _wait_for_outputs(self, addresses: set[str]) -> None:

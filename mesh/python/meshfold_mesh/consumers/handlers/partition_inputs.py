@@ -48,6 +48,7 @@ class HandlerPartitionInputs(HandlerInputs):
             reads_outboxes=False,
             counts_shared=not (number and self._is_shared),
         )
+        self._scan = context.partitions.corrections
         self._totals = context.totals(str(number))
         self._reader: PartitionReader | None = context.partitions.open(
             number, state.saved, self._read, self._seeker
@@ -68,15 +69,17 @@ class HandlerPartitionInputs(HandlerInputs):
         reader = self._reader
         assert reader is not None
         self._is_new = False
-        self.redelivers &= not reader.caught_up
+        if reader.caught_up:
+            self.redelivers = False
+            self._state.versions.end_backlog(is_finished=False)
         share = await reader.poll()
         if not reader.is_seeking:
             self._seeker = None
         if reader.needs_checkpoint:
             self._state.changed.set()
-        return None if share is None else self._open_share(share)
+        return None if share is None else await self._open_share(share)
 
-    def _open_share(self, share: PartitionSlice) -> ReadBatch | None:
+    async def _open_share(self, share: PartitionSlice) -> ReadBatch | None:
         batch = share.batch
         self._count_gaps(batch)
         if error := share.decoded.error:
@@ -86,7 +89,17 @@ class HandlerPartitionInputs(HandlerInputs):
         if events and events[0].seq <= getattr(self._start.sources.get(batch.source), "last", 0):
             # An earlier run finished these events, although it did not finish all earlier ones.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
-        events = self._unskipped(batch, events)
+        if events and self._state.versions.needs_stored(batch, events):
+            numbers = [event.seq for event in events]
+            held = OpenBatch(batch, share.stream_offset, set(numbers), numbers)
+            self.progress.add(held)
+            await self._learn_versions(batch, events)
+            self.progress.remove(held)
+        shared = {event.seq: item.unusable for item in items if item.is_shared for event in item.events}
+        if shared and not self._totals.is_first:
+            # Without a value, `key_by` has no key for it. One partition is enough to count it.
+            events = [event for event in events if not (event.withdrawn and event.seq in shared)]
+        events = self._wanted(batch, events)
         if not events:
             self._state.changed.set()
             return None
@@ -94,11 +107,10 @@ class HandlerPartitionInputs(HandlerInputs):
         pending = set(own)
         opened = OpenBatch(batch, share.stream_offset, pending, own)
         self.progress.add(opened)
-        shared = {event.seq: item.unusable for item in items if item.is_shared for event in item.events}
         ticket = self._offer(opened, pending, events)
         if not self._totals.is_first:
             self._state.counters["read"] -= len(pending & shared.keys())
-        if self.redelivers and len(shared) < len(events):
+        if self.redelivers and pending - shared.keys():
             events = self._tainted(share, own)
         invalid = {event.seq: item.unusable for item in items if item.is_invalid for event in item.events}
         return ReadBatch(ticket, events, invalid, shared, share.keys())

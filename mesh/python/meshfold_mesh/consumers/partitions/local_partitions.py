@@ -22,6 +22,7 @@ from meshfold_mesh.delivery.input_time import input_time_of
 from meshfold_mesh.durable import DurableLog, ReaderOffset
 from meshfold_mesh.durable.reading.seeker import Seeker
 from meshfold_mesh.durable.subscriptions.acknowledger import Acknowledger
+from meshfold_mesh.durable.subscriptions.versions import CorrectionScan
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
 from meshfold_mesh.protocol.store import StreamOffset
@@ -50,6 +51,8 @@ class LocalPartitions:
         self._input_time = input_time_of(inputs)
         self.samples = KeySamples(partitioner)
         self.commit_interval = CommitInterval()
+        #: for the partitions of a handler, which has one input
+        self.corrections = CorrectionScan(log, inputs[0])
         self._new_pool = partial(
             ReaderPool,
             scope,

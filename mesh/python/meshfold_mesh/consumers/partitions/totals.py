@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.recent_losses import LOSS_TIMES
+from meshfold_mesh.consumers.skipped_corrections import STALE_SINCE
 from meshfold_mesh.protocol.route_rows import FlowRow
 
 __all__ = ("SHARED_LETTERS", "SKIPPED_BY_TIME", "ConsumerTotals")
@@ -23,7 +24,7 @@ __all__ = ("SHARED_LETTERS", "SKIPPED_BY_TIME", "ConsumerTotals")
 SHARED_LETTERS: Final = "shared_dead_letters"
 #: The part of `skipped` in which a partition counts only the events of its own keys.
 SKIPPED_BY_TIME: Final = "skipped_by_time"
-_HIDDEN: Final = (SHARED_LETTERS, *LOSS_TIMES.values())
+_HIDDEN: Final = (SHARED_LETTERS, STALE_SINCE, *LOSS_TIMES.values())
 _SEEN_BY_ALL: Final = ("missed", "recovered", "skipped", "invalid")
 _MISSED_REASONS: Final = ("link_loss", "expired", "epoch_unknown")
 

@@ -12,13 +12,12 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from meshfold_core.errors import DecodeError, MeshfoldError
+from meshfold_core.errors import DecodeError
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route, max_age_ns
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.offset import PRODUCERS_MAX
-from meshfold_mesh.durable.reading.log_reader import LogReader
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
 from meshfold_native import STORE_PRODUCER, Report, batch_order, push_progress, report_gaps
 
@@ -143,40 +142,6 @@ class StoredTimes:
         self._times = 0
         #: the starts of the gaps since the last events
         self._gaps = _Section()
-
-    @classmethod
-    async def read(
-        cls,
-        reader: LogReader,
-        now_ns: int,
-        is_online: Callable[[], bool],
-        input_time: Callable[[Batch], int],
-        since_ns: int,
-    ) -> StoredTimes:
-        """Read what is stored now, and close the reader.
-
-        It ends early at an error, which the replay meets as well. A node that is offline reads its outboxes.
-        """
-        times = cls(input_time, since_ns)
-        reader.include_gaps()
-        async with reader:
-            with contextlib.suppress(MeshfoldError):
-                while not reader.caught_up:
-                    batch = await reader.poll(join=True)
-                    if batch is None:
-                        if reader.reads_outboxes and not (is_online() or reader.has_own_rows):
-                            break
-                        continue
-                    times.add(batch, is_own=batch.sender == reader.deduplicator.own_tag)
-                    # The producers may be faster than this reader.
-                    newest = (state.newest.time_ns for state in reader.route_states.values())
-                    if (
-                        batch.seq
-                        and batch.stored_ns > now_ns
-                        and batch.stored_ns > (now_ns := max([now_ns, *newest]))
-                    ):
-                        break
-        return times
 
     def add(self, batch: Batch, *, is_own: bool) -> None:
         """Add the next batch."""

@@ -133,6 +133,7 @@ class OnOptions(TypedDict, total=False):
     key_version: int
     lease: Duration
     provisional: bool
+    corrections: bool | None
 
 
 def handler_name(function: object, given: str | None, route: Route[Any]) -> str:
