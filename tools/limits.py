@@ -94,6 +94,8 @@ A message that exceeds a limit gives no readings, and is kept as a dead letter.
 | the value of a reading | {source_store.py VALUE_BYTES_MAX bytes} |
 | the files that match the `pattern` of a source. With more, it reports a problem \
 | {file_tracker.py FILES_MAX} |
+| `rows_max` of a `postgres` source, and the size of its result. With more, it reports a problem \
+| {postgres_source.py ROWS_MAX} and {postgres_source.py RESULT_BYTES_MAX bytes} |
 
 ## HTTP API
 

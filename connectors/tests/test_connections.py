@@ -49,6 +49,7 @@ OF_THE_FILE: dict[tuple[str, str], tuple[dict[str, Any], str]] = {
     ("source", "nats"): ({"subject": "a"}, "stream fields"),
     ("source", "opcua"): ({"nodes": {"a": "i=1"}}, "browse writable every timestamp"),
     ("source", "serial"): ({}, "end key fields"),
+    ("source", "postgres"): ({"key_column": "a"}, "time_column every rows_max timeout"),
     ("sink", "http"): ({}, "format envelope"),
     ("sink", "influx"): ({"measurement": "a"}, "tags tag_fields provisional"),
     ("sink", "kafka"): ({"topic": "a"}, "envelope"),
@@ -89,6 +90,8 @@ def plan_of(
 ) -> Plan:
     """Return the plan of a file on a machine whose only connection is `peer`."""
     routes = {"tags": {"address": "site/line/tags", "schema": "float"}}
+    if tables.get("sources", {}).get("peer", {}).get("use") == "postgres":
+        routes["tags"] |= {"nullable": True, "latest": True, "retention": "1d"}
     data = json.dumps({"format": "meshfold-network/1", "name": "line", "routes": routes, **tables}).encode()
     connections = parse_connections({"peer": connection} if connection else {}, folder, "settings")
     machine = GatewayEnvironment(Effects(**allowed), {"Idle": Idle}, connections=connections)

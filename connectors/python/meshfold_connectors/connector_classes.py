@@ -37,7 +37,7 @@ _BUILT_IN: Final = {
     "nats": _BuiltIn(None, "nats.NatsSource", "nats.NatsSink"),
     "opcua": _BuiltIn("opcua", "opcua.OpcUa", None),
     "parquet": _BuiltIn("arrow", None, "parquet.Parquet"),
-    "postgres": _BuiltIn("postgres", None, "postgres.Postgres"),
+    "postgres": _BuiltIn("postgres", "postgres_source.PostgresSource", "postgres.Postgres"),
     "serial": _BuiltIn("serial", "serial_lines.SerialLines", None),
 }
 #: It is loaded like a connector, but is neither a source nor a sink.

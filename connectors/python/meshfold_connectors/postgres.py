@@ -11,12 +11,10 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from operator import attrgetter
 from typing import Any, ClassVar, Final, cast
-from urllib.parse import unquote
 
 import asyncpg
 import msgspec
 
-from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.postgres_offset import (
     OFFSET_COLUMNS,
     OFFSETS,
@@ -25,6 +23,7 @@ from meshfold_connectors.postgres_offset import (
     StoredOffset,
 )
 from meshfold_connectors.postgres_results import FLAG_COLUMN, StoredRow, changes, signed
+from meshfold_connectors.postgres_server import PostgresServer
 from meshfold_connectors.postgres_table import Table, column_names_of, column_type, quoted
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
@@ -120,20 +119,12 @@ class Postgres:
         refill: bool = True,
         provisional: bool = True,
     ) -> None:
-        endpoint = self._endpoint = Endpoint.parse(url, {"postgresql": 5432, "postgres": 5432}, tls)
-        self.reaches = [endpoint.reach]
-        if endpoint.user is None or not endpoint.path.strip("/"):
-            raise ConfigError(
-                "the URL lacks the user or the database",
-                fix="write postgresql://USER@HOST/DATABASE",
-                item="url",
-            )
-        endpoint.require_encryption(password, insecure=insecure)
+        self._server = PostgresServer(url, password, tls, insecure=insecure)
+        self.reaches = self._server.reaches
         *schema, name = table.split(".", 1)
         self._table = ".".join(map(quoted, (*schema, name)))
         self._offsets = ".".join(map(quoted, (*schema, OFFSETS)))
         self._definition = Table(self._table)
-        self._password = password
         self._refill = refill
         self.provisional = provisional
         self._connection: Any = None
@@ -156,7 +147,7 @@ class Postgres:
         self._row_key = f"{quoted(layout.time)}, {quoted(self._id)}"
         self._result_columns = layout.free_name("result_id"), layout.free_name("provisional")
         self._mark_columns = {mark: layout.free_name(mark) for mark in MARKS}
-        self._connection = await self._connect(setup)
+        self._connection = await self._server.connect(setup)
         await Table(self._offsets).migrate(self._connection, OFFSET_COLUMNS, "into_table, sink, route")
         await self._definition.require_exact_times(self._connection, layout.time)
         existing = await self._definition.column_names(self._connection)
@@ -242,25 +233,6 @@ class Postgres:
             self._problems.report(_BOUNDS_PROBLEM, what, severity="warning", fix=error.fix)
         else:
             self._problems.clear(_BOUNDS_PROBLEM)
-
-    async def _connect(self, setup: Setup) -> Any:
-        endpoint = self._endpoint
-        # Each setting that is left out would be taken from the environment or the home folder.
-        return await asyncpg.connect(
-            host=endpoint.host,
-            port=endpoint.port,
-            user=endpoint.user,
-            database=unquote(endpoint.path.strip("/")),
-            password="" if self._password is None else setup.reveal(self._password),
-            ssl=False if endpoint.tls is None else endpoint.tls.client_context(),
-            direct_tls=False,
-            target_session_attrs="any",
-            krbsrvname="postgres",
-            gsslib="gssapi",
-            # A pooler such as PgBouncer gives each transaction any connection, which lacks named statements.
-            statement_cache_size=0,
-            server_settings={"application_name": setup.client},
-        )
 
     async def _trial_insert(self, document: str, on_conflict: str = "NOTHING") -> Exception | None:
         """Insert a JSON array of rows, and roll back. Return the database's objection, if any."""

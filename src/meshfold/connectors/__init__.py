@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from meshfold_connectors.opcua import OpcUa
     from meshfold_connectors.parquet import Parquet
     from meshfold_connectors.postgres import Postgres
+    from meshfold_connectors.postgres_source import PostgresSource
     from meshfold_connectors.serial_lines import SerialLines
 
 __all__ = (
@@ -51,6 +52,7 @@ __all__ = (
     "OpcUa",
     "Parquet",
     "Postgres",
+    "PostgresSource",
     "Reading",
     "Readings",
     "SerialLines",

@@ -37,12 +37,14 @@ __all__ = (
     "close_connections",
     "declare",
     "required",
+    "route_of",
     "run_scenario",
     "until",
 )
 
 
 NUMBERS: Final = route("gateway/line/numbers", float, retention="1h")
+_TABLE: Final = route(NUMBERS.text, float | None, retention="1h", latest=True)
 #: What a sink writes. Another node publishes it, so that it flows while the gateway is dead.
 RESULTS: Final = route("hub/line/results", float, retention="1h")
 WAIT_S: Final = 120.0
@@ -82,10 +84,15 @@ def close_connections(port: int) -> None:
                 own.shutdown(socket.SHUT_RDWR)
 
 
+def route_of(source: Source) -> Route[Any]:
+    """Return the route of the source under test."""
+    return _TABLE if getattr(source, "is_table", False) else NUMBERS
+
+
 def declare(node: Node, connector: Source | Sink, write_s: float = WRITE_S) -> Bridge | Consumer:
     """Let a node run the connector under test."""
     if isinstance(connector, Source):
-        return node.source("tested", connector, into=NUMBERS)
+        return node.source("tested", connector, into=route_of(connector))
     return node.sink("tested", connector, of=RESULTS, batch=50, linger="20ms", timeout=write_s)
 
 

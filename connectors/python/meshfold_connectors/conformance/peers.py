@@ -78,7 +78,7 @@ class SourcePeer(_Peer, Protocol):
     async def send(self, numbers: Sequence[int]) -> None:
         """Send the numbers as messages, or set a tag to each of them in turn.
 
-        If the source can replay, each message must have an id.
+        If the source can replay, each message must have an id. In a table, each is a row with its own key.
         """
         ...
 

@@ -20,6 +20,7 @@ from meshfold_connectors.conformance.harness import (
     Harness,
     close_connections,
     required,
+    route_of,
     run_scenario,
     until,
 )
@@ -51,7 +52,7 @@ class _Scenario:
         self.harness = harness
         self.peer = peer
         self.source = peer.connector()()
-        self.events = harness.collect(NUMBERS)
+        self.events = harness.collect(route_of(self.source))
         self.qualities = harness.collect(quality_route(NUMBERS))
         self.sent = 0
 

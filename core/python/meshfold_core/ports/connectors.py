@@ -244,6 +244,9 @@ class Source(Protocol):
 
     A source lists the values of `Reading.kind` that it returns besides `change` in an attribute `kinds`. With
     `history`, the results of an origin wait after its snapshot until no history has arrived for 15 seconds.
+
+    With a true attribute `is_table`, each `read` returns all rows of a table, with their keys, and optionally
+    the times from which they are valid. The node publishes what differs from the route.
     """
 
     @property

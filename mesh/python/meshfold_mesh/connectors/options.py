@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from meshfold_consensus import LEASE_S
 from meshfold_core.durations import Duration, Instant, instant_ns, positive_ns, to_seconds
-from meshfold_core.errors import WiringError
+from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.position import Position
 from meshfold_core.model.route import Route, check_route, max_age_ns
@@ -50,6 +50,7 @@ class SourceOptions:
     tag_keys: frozenset[str]
     #: the values of `Reading.kind` that it returns besides `change`
     kinds: frozenset[str]
+    is_table: bool
 
     @classmethod
     def of(
@@ -97,6 +98,10 @@ class SourceOptions:
         silent_s = None if silent_after is None else positive_ns(silent_after, "silent_after") / 1e9
         ahead_ns = None if ahead_max is None else positive_ns(ahead_max, "ahead_max")
         behind_ns = None if behind_max is None else positive_ns(behind_max, "behind_max")
+        if is_table := bool(getattr(source, "is_table", False)):
+            _check_table(name, into, has_silence=silent_s is not None)
+            # A row may be valid from any time.
+            ahead_ns = behind_ns = None
         tag_keys = frozenset[str](getattr(source, "tag_keys", ()))
         return cls(
             name,
@@ -111,6 +116,7 @@ class SourceOptions:
             setpoints,
             tag_keys,
             frozenset[str](getattr(source, "kinds", ())),
+            is_table,
         )
 
     def checked_time(self, time: Instant | None, now_ns: int) -> int | None:
@@ -142,6 +148,12 @@ class SourceOptions:
         Readers would not be able to distinguish their values.
         """
         for other in others:
+            if other.route.address == self.route.address and (other.is_table or self.is_table):
+                raise WiringError(
+                    f"the source {other.name} also has this route, and a table deletes all other keys",
+                    fix="give the table its own route",
+                    item="into",
+                )
             if other.route.address == self.route.address and (shared := other.tag_keys & self.tag_keys):
                 raise WiringError(
                     f"the source {other.name} already publishes the tag {min(shared)!r:.100} on this route",
@@ -193,6 +205,25 @@ class SinkOptions:
         calls = replace(spec, is_async=True, takes_events=True)
         consumer = ConsumerOptions.of(name, retry=calls.retry, since=since, failover=failover, lease=lease)
         return cls(consumer, of, calls, positive_ns(timeout, "timeout") / 1e9)
+
+
+def _check_table(name: str, route: Route[Any], *, has_silence: bool) -> None:
+    try:
+        route.encode_value(None)
+    except MeshfoldError:
+        raise WiringError(
+            f"{route.text} does not allow null, which the source {name} publishes for a deleted row",
+            fix="add `| None` to its type, or nullable = true in a file",
+            item="into",
+        ) from None
+    if not route.latest:
+        raise WiringError(
+            f"{route.text} forgets the keys of expired events, so the source {name} would miss deletions",
+            fix="declare it with latest=True besides its retention",
+            item="into",
+        )
+    if has_silence:
+        raise WiringError("the rows of a table are never silent", fix="remove it", item="silent_after")
 
 
 def _check(name: object, connector: object, kind: type, route: Route[Any]) -> None:

@@ -14,6 +14,7 @@ from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.sink_runner import SinkDefinition
 from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_runner import SourceRunner
+from meshfold_mesh.connectors.table_changes import TableChanges
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.routes import DurableRoutes
@@ -104,7 +105,7 @@ class ConnectorRegistry:
             shares[0].withdraw_writer()
         committer = self._routes.committer
         known_keys = (run.route_keys for run in self._runs.values() if run.route.address == route.address)
-        may_repeat = source.replays and not route.local
+        may_repeat = source.replays and not (route.local or options.is_table)
         run = SourceRunner(
             me=self._me,
             trust=self._trust,
@@ -112,7 +113,7 @@ class ConnectorRegistry:
             committer=committer,
             shares=shares,
             serve=self._serve,
-            source=source,
+            source=TableChanges(source, self._routes, shares[0]) if options.is_table else source,
             options=options,
             route_keys=next(known_keys, SourceKeys()),
             claimed_keys=ClaimedKeys(self._me, self._voters, self._policy_sync, options),

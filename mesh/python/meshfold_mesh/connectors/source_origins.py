@@ -145,7 +145,11 @@ class SourceOrigins:
     def record_rejected(self, reading: Reading) -> None:
         """Record that a reading does not become an event."""
         # A message that could not be decoded has only the default key.
-        key = reading.key if reading.quality != "refused" and is_valid_key(reading.key) else None
+        has_key = reading.quality != "refused" or self._options.is_table
+        key = reading.key if has_key and is_valid_key(reading.key) else None
+        if key is None and self._options.is_table:
+            # No lookup could have found it.
+            return
         if (time_ns := own_time_ns(reading)) is not None:
             self.gaps.add("source", time_ns, time_ns, key)
             with contextlib.suppress(MeshfoldError):
