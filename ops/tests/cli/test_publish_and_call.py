@@ -26,6 +26,26 @@ async def test_a_command_stores_valid_values_and_keeps_the_retention(simulated_m
     )
 
 
+async def test_a_value_with_a_time_holds_no_window_back(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    used, totals = (mf.route(f"kiln/line/{name}", int, retention="1d") for name in ("used", "totals"))
+    kiln = await mesh.start("kiln")
+    kiln.pipe(used).tumbling_window("1m", aggregate=mf.sum_()).into(totals)
+    first = await kiln.publish(used, 1, until="broker")
+    await mesh.command("grant issue operator kiln/> --action publishes")
+    await mesh.command("route publish kiln/line/used 2 --time 0s")
+    await mesh.command("route publish kiln/line/used 4 --key old --time 2020-03-02T08:00+01:00")
+    for invalid in ("2020-03-02T08:00", "soon", "9999-01-01"):
+        assert (
+            "--time"
+            in (await mesh.command(f"route publish kiln/line/used 8 --time {invalid}", check=False)).err
+        )
+    await mesh.advance("3m")
+    assert [event.time for event in await kiln.history(used, key="old")] == [1_583_132_400 * 10**9]
+    results = [event for event in await kiln.history(totals, since=first.time) if not event.provisional]
+    assert sum(event.value for event in results) == 3
+
+
 async def test_a_command_calls_a_function(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     await (

@@ -166,8 +166,11 @@ class Appender:
         sequence: int | None,
         timeout_s: float,
         token: AppendingToken | None = None,
+        *,
+        is_origin: bool = True,
     ) -> list[Event[T]]:
         """See `node.bridge.append`."""
+        is_origin = is_origin and any(envelope.get("time") is not None for _, envelope in records)
         self._durable.log.require_ownership(route)
         self._durable.log.secrecy.require(route)
         events: list[Event[T]] = []
@@ -179,9 +182,11 @@ class Appender:
                     producer = None if producer is None else f"{token.name}/{producer}"
                 writer = await self._writer(route, declares=not records)
                 if records and producer is not None and sequence is not None:
-                    writer, events = await self._add_named(route, records, _id_of(producer, group), sequence)
+                    writer, events = await self._add_named(
+                        route, records, _id_of(producer, group), sequence, is_origin=is_origin
+                    )
                 elif records:
-                    events = self._add_unnamed(writer, route, records, token)
+                    events = self._add_unnamed(writer, route, records, token, is_origin=is_origin)
                 await self._wait_until_stored(writer)
                 if events and producer is not None and (output := self._outputs.get(route.address)):
                     output.saved.record(
@@ -278,17 +283,25 @@ class Appender:
         route: Route[T],
         records: Sequence[tuple[T, Envelope]],
         token: AppendingToken | None,
+        *,
+        is_origin: bool,
     ) -> list[Event[T]]:
-        name = "append" if token is None or not _has_times(records) else f"append/{token.name}"
+        name = "append" if token is None or not is_origin else f"append/{token.name}"
         producer_id = ProducerId.named(name, self._graph.incarnation)
         key = producer_id, route.address
         events, batch = self._encode(route, records, producer_id, self._sequences.get(key, 1))
         self._sequences[key] = batch.last_seq + 1
-        self._stage(writer, route, records, producer_id, batch)
+        self._stage(writer, route, producer_id, batch, is_origin=is_origin)
         return events
 
     async def _add_named[T](
-        self, route: Route[T], records: Sequence[tuple[T, Envelope]], producer_id: ProducerId, sequence: int
+        self,
+        route: Route[T],
+        records: Sequence[tuple[T, Envelope]],
+        producer_id: ProducerId,
+        sequence: int,
+        *,
+        is_origin: bool,
     ) -> tuple[RouteWriter, list[Event[T]]]:
         key = producer_id, route.address
         known = self._producers[key] = self._producers.pop(key, _Producer())
@@ -303,7 +316,7 @@ class Appender:
                 if event.seq in stored and not _is_retry(event, envelope, earlier := stored[event.seq]):
                     raise _reused(route, event.seq, is_compared=earlier is not None)
             known.add(route, batch, envelopes, self._scope.loop.time())
-            self._stage(writer, route, records, producer_id, batch)
+            self._stage(writer, route, producer_id, batch, is_origin=is_origin)
         return writer, events
 
     async def _stored(
@@ -348,15 +361,16 @@ class Appender:
         else:
             self._graph.problems.clear(subject)
 
-    def _stage[T](
+    def _stage(
         self,
         writer: RouteWriter,
-        route: Route[T],
-        records: Sequence[tuple[T, Envelope]],
+        route: Route[Any],
         producer_id: ProducerId,
         batch: Batch,
+        *,
+        is_origin: bool,
     ) -> None:
-        if _has_times(records):
+        if is_origin:
             bounded = is_bounded(max_age_ns(route.max_age))
             meta = set_batch_origins(
                 batch.meta, "device", published_ns=SystemClock.wall_ns(), bounded=bounded
@@ -397,10 +411,6 @@ class Appender:
         await outbox.until(lambda: outbox.sent >= row or writer.refusal)
         if outbox.sent < row and (error := writer.refusal):
             raise error.with_traceback(None)
-
-
-def _has_times(records: Sequence[tuple[object, Envelope]]) -> bool:
-    return any(envelope.get("time") is not None for _, envelope in records)
 
 
 def _is_retry(event: Event[Any], envelope: Envelope, stored: Event[Any] | None) -> bool:

@@ -158,6 +158,7 @@ class NodeBridge:
         producer: str | None = None,
         sequence: int | None = None,
         principal: TokenPrincipal | None = None,
+        is_origin: bool = True,
         timeout: Duration = "30s",
     ) -> Reply[list[Event[T]]]:
         """Store a batch atomically on a route with `retention`, and return its events when the broker has it:
@@ -181,6 +182,7 @@ class NodeBridge:
         :param principal: the client for which a server appends, after it has checked its permission. The
             producer then belongs to that token, and a retry can go to any node that has the route from the
             same roles
+        :param is_origin: with False, it holds no result back even if it has times, as for a manual entry
         :param timeout: how long to wait for the broker
         :raises EncodeError, TooLarge: if a value does not match the schema, or the batch is too large.
             Nothing is stored
@@ -193,4 +195,6 @@ class NodeBridge:
         :raises WiringError: if the route has no `retention`, or an argument is invalid
         :raises MeshfoldError: the same errors as `share` and, for a retry, as `Node.history`
         """
-        return self._routes.append(check_route(r), list(records), producer, sequence, principal, timeout)
+        return self._routes.append(
+            check_route(r), list(records), producer, sequence, principal, timeout, is_origin=is_origin
+        )

@@ -215,6 +215,8 @@ class NodeRoutes:
         sequence: int | None,
         principal: TokenPrincipal | None,
         timeout: Duration,
+        *,
+        is_origin: bool,
     ) -> Reply[list[Event[T]]]:
         """See `node.bridge.append`."""
         from meshfold_mesh.node.appender import AppendingToken, check_append
@@ -231,7 +233,9 @@ class NodeRoutes:
             token = (
                 None if principal is None else AppendingToken(principal.name, session.authenticator.version)
             )
-            return await session.appender.append(r, records, producer, sequence, timeout_s, token)
+            return await session.appender.append(
+                r, records, producer, sequence, timeout_s, token, is_origin=is_origin
+            )
 
         return self._lifecycle.reply(append())
 

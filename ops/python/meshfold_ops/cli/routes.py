@@ -13,6 +13,7 @@ import msgspec
 import typer
 
 from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.durations import bound_ns, instant_ns
 from meshfold_core.errors import (
     ConfigError,
     EncodeError,
@@ -513,6 +514,14 @@ def publish(
     key: Annotated[
         str | None, typer.Option("--key", description="key for all values, such as the tag of a setpoint")
     ] = None,
+    event_time: Annotated[
+        str | None,
+        typer.Option(
+            "--time",
+            description="event time of all values, such as 2026-03-02T08:00+01:00, a date in UTC, or 2h for"
+            " two hours ago; default: now",
+        ),
+    ] = None,
 ) -> None:
     """Publish values to a route that you own, or send write requests to the owner of a request route.
 
@@ -533,6 +542,7 @@ def publish(
         )
     if value != "-":
         parse_json(value, "the value")
+    time_ns = None if event_time is None else instant_ns(bound_ns(event_time, "--time"), "--time")
 
     async def operation(node: Node) -> _Published:
         rows: list[dict[str, str]] = []
@@ -550,7 +560,7 @@ def publish(
                     await _require_still_live(node, r)
                     checked_at = time.monotonic()
                 try:
-                    rows.append(await _put(node, r, item, key))
+                    rows.append(await _put(node, r, item, key, time_ns))
                 except EncodeError as error:
                     raise EncodeError(f"{where}: {error.what}", fix=error.fix, route=address.short) from None
                 if not call.as_json:
@@ -583,18 +593,24 @@ async def _require_still_live(node: Node, r: Route[Any]) -> None:
         )
 
 
-async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[str, str]:
+async def _put(node: Node, r: Route[Any], item: Any, key: str | None, time_ns: int | None) -> dict[str, str]:
     """Publish `item`, or send it to the owner of a request route. Return what the command prints about it."""
     from meshfold_connectors.api.json_calls import raising_call_failed
     from meshfold_connectors.api.values import from_json
 
     item = from_json(r.schema, item)
     if r.has_history:
-        return {"event": (await node.bridge.append(r, [(item, {"key": key})]))[0].id}
+        return {
+            "event": (await node.bridge.append(r, [(item, {"key": key, "time": time_ns})], is_origin=False))[
+                0
+            ].id
+        }
     if r.latest:
-        return {"event": (await node.publish(r, item, key=key, until="broker")).id}
+        return {"event": (await node.publish(r, item, key=key, time=time_ns, until="broker")).id}
     if r.addr.variant != "request":
-        return {"event": (await node.bridge.graph.apublish(r, item, key=key)).id}
+        return {"event": (await node.bridge.graph.apublish(r, item, key=key, time=time_ns)).id}
+    if time_ns is not None:
+        raise ConfigError("a write request has no event time", fix="remove --time", item="--time")
     with raising_call_failed():
         response = await node.request(r, item, key=key)
     row = {"event": response.write, "state": response.state, "owner": response.owner}
