@@ -256,7 +256,7 @@ class Postgres:
         fixes = {
             "42P10": f"run: CREATE UNIQUE INDEX ON {self._table} ({self._row_key})",
             "42501": f"run: GRANT SELECT, INSERT, UPDATE, DELETE ON {self._table}, {self._offsets}"
-            f" TO {quoted(self._endpoint.user or '')}",
+            f" TO {quoted(self._server.user)}",
         }
         fix = fixes.get(error.sqlstate, "correct this in the database")
         return ConfigError(f"{self._table} accepts no rows: {error.message}", fix=fix, item="table")

@@ -26,6 +26,7 @@ class PostgresServer:
                 item="url",
             )
         endpoint.require_encryption(password, insecure=insecure)
+        self.user = endpoint.user
         self._password = password
 
     async def connect(self, setup: Setup) -> Any:
