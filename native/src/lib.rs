@@ -172,7 +172,9 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::records::RecordCodec;
     #[pymodule_export]
-    use crate::replay::{first_partial, renumber_batch, runs_since, taint_batch};
+    use crate::replay::{
+        finalize_batch, first_partial, hold_back_batch, renumber_batch, runs_since, taint_batch,
+    };
     #[pymodule_export]
     use crate::retained::{
         keys_evicted, newest, newest_in_batch, pack_newest, retain, retention_of, unpack_retained,

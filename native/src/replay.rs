@@ -124,3 +124,39 @@ pub(crate) fn taint_batch(
     };
     batch::edit_meta(meta, add_taints).map_err(|_| invalid(taints.py()))
 }
+
+/// Make some events of a metadata section provisional, and taint others `STATE_PARTIAL`. Both are given by number.
+#[pyfunction]
+pub(crate) fn hold_back_batch(
+    py: Python<'_>,
+    meta: &[u8],
+    provisional: HashSet<u64>,
+    partial: HashSet<u64>,
+) -> PyResult<Vec<u8>> {
+    let hold_back = |event: &mut Event| {
+        if provisional.contains(&event.seq) {
+            event.extra_mut().is_provisional = true;
+        } else if partial.contains(&event.seq) {
+            event.taints = taint::join(event.taints, STATE_PARTIAL);
+        }
+    };
+    batch::edit_meta(meta, hold_back).map_err(|_| invalid(py))
+}
+
+/// Turn some additions of a metadata section, by number, into the final updates of provisional results.
+#[pyfunction]
+pub(crate) fn finalize_batch(
+    py: Python<'_>,
+    meta: &[u8],
+    provisional: BTreeMap<u64, PyRef<'_, crate::event::Event>>,
+) -> PyResult<Vec<u8>> {
+    let finalize = |event: &mut Event| {
+        if let Some(stored) = provisional.get(&event.seq) {
+            let extra = event.extra_mut();
+            extra.revision = None;
+            extra.origin = stored.inner.origin.clone();
+            extra.result = stored.inner.result;
+        }
+    };
+    batch::edit_meta(meta, finalize).map_err(|_| invalid(py))
+}

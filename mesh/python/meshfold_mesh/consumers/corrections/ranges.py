@@ -1,14 +1,27 @@
 """`Keys` and `Range`: a selection of the events of a route."""
 
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
-from meshfold_native import Gap, split_key
+from meshfold_native import Event, Gap, split_key
 
-__all__ = ("ALL_KEYS", "FIRST_NS", "LAST_NS", "Keys", "Range")
+__all__ = ("ALL_KEYS", "FIRST_NS", "LAST_NS", "Keys", "Range", "joined_key", "key_text")
 
 #: The times that stand for no limit.
 FIRST_NS: Final = -(2**63)
 LAST_NS: Final = 2**63 - 1
+_SEPARATOR: Final = "\x1f"
+
+
+def joined_key(device: str | None, key: str | None) -> str | None:
+    """Return a full key as the engine writes it. `split_key` is the inverse."""
+    if device is None and not (key or "").startswith(_SEPARATOR):
+        return key
+    return _SEPARATOR + (device or "") + ("" if key is None else _SEPARATOR + key)
+
+
+def key_text(event: Event[Any]) -> str | None:
+    """Return that of an event."""
+    return joined_key(event.device, event.key)
 
 
 class Keys(NamedTuple):
