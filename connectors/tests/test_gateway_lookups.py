@@ -42,3 +42,20 @@ async def test_a_rewind_uses_a_price_that_came_late(simulated_mesh, tmp_path):
     await mesh.advance("10s")
     costs = await panel.history(mf.route("site/line/costs", float, retention="7d"))
     assert [event.value for event in costs] == [2, 4, 6]
+
+
+async def test_a_deleted_row_matches_only_earlier_events(simulated_mesh, tmp_path):
+    mesh = simulated_mesh
+    nullable = FILE.replace('prices", schema = "float"', 'prices", schema = "float", nullable = true')
+    (file := tmp_path / "gateway.toml").write_text(nullable)
+    _, panel = await mesh.start(("site", file), "panel")
+    gateway = mesh.gateway("site")
+    hour_ago = time.time_ns() - 3600 * 10**9
+    for minute, price in ((0, 2.0), (2, None), (4, 3.0)):
+        gateway.source("office").send(price, key="a", time=hour_ago + minute * 60 * 10**9)
+    await mesh.advance("5s")
+    for minute in (1, 3, 5):
+        gateway.source("meter").send(float(minute), key="a", time=hour_ago + minute * 60 * 10**9)
+    await mesh.advance("5s")
+    costs = await panel.history(mf.route("site/line/costs", float, retention="7d"))
+    assert [event.value for event in costs] == [2, 15]

@@ -2,6 +2,7 @@
 //! all that have none of their own. An expression only chooses the row: the result keeps the full key of its item.
 //!
 //! In a durable table, that is the version for the item's event time, among those that have arrived (`versions.rs`).
+//! A row whose value is null is a tombstone: it matches nothing.
 
 use serde::Deserialize;
 use serde_json::Value as Config;
@@ -98,6 +99,13 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     }))
 }
 
+fn is_tombstone(row: &Item) -> bool {
+    match row.value.plain() {
+        Value::Encoded(json, _, true) | Value::Json(json) => json[..] == *b"null",
+        other => matches!(other, Value::None),
+    }
+}
+
 impl Lookup {
     fn key(&self, item: &Item) -> Key {
         if self.settings.keyed {
@@ -180,7 +188,9 @@ impl Lookup {
             {
                 Some(Version::Found(right)) => right.clone(),
                 // The item would have waited for this version.
-                Some(Version::Later(right)) if self.waiting.is_some() => right.clone(),
+                Some(Version::Later(right)) if self.waiting.is_some() && !is_tombstone(right) => {
+                    right.clone()
+                }
                 Some(Version::Gone) => return self.lose(DropReason::Late, Cause::Late, &item, out),
                 None if self.table.rows.has_lost(&key) => {
                     taints = DELIVERY_DROPPED | STATE_PARTIAL;
@@ -193,7 +203,9 @@ impl Lookup {
                 (self.table).insert(&key, &right, right.time, &mut self.counter, out);
             }
             self.table.record_use(&key, Some(&item.key), item.time);
-            return self.emit(&item, Some(&right), 0, false, out);
+            if !is_tombstone(&right) {
+                return self.emit(&item, Some(&right), 0, false, out);
+            }
         }
         if let (Some(waiting), Some(arrival)) = (&mut self.waiting, arrival) {
             if waiting.len() >= ITEMS_DEFAULT {
@@ -233,7 +245,8 @@ impl Lookup {
                 .report_if_late(&key, item, self.by.is_empty(), out);
         }
         (self.table).insert(&key, item, since, &mut self.counter, out);
-        for left in self.waiting.as_mut().map_or_default(|it| it.take(&key)) {
+        let waiting = self.waiting.as_mut().filter(|_| !is_tombstone(item));
+        for left in waiting.map_or_default(|it| it.take(&key)) {
             out.release(&left);
             self.table.record_use(&key, Some(&left.key), left.time);
             self.emit(&left, Some(item), 0, true, out);
@@ -320,7 +333,7 @@ impl Operator for Lookup {
         let Some(right) = known.map(|known| &known.state.item) else {
             return Ran::Alone(chunk.len(), chunk);
         };
-        if !chunk.also(right) {
+        if is_tombstone(right) || !chunk.also(right) {
             return Ran::Alone(chunk.len(), chunk);
         }
         if !self.settings.versioned {

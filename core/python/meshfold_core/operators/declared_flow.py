@@ -129,6 +129,8 @@ class _DeclaredFlow:
             require(form, side, "scalar", "the key of a join")
         if kind == "left_join" or settings.get("missing") == "none":
             sides[1] = replace(sides[1], null="optional")
+        elif kind == "lookup_join" and sides[1].null == "optional":
+            sides[1] = replace(sides[1], null="never")
         return Declared("list", "never", dict(enumerate(sides)))
 
     def _windowed(self, settings: dict[str, Any], value: Declared) -> Declared:

@@ -122,7 +122,7 @@ class JoinMethods[T, End = Any](PipelineBase[T, End]):
     @overload
     def lookup_join[A](
         self,
-        right: Route[A],
+        right: Route[A | None] | Route[A],
         combine: None = None,
         *,
         missing: Literal["drop", "wait"] = "drop",
@@ -132,7 +132,7 @@ class JoinMethods[T, End = Any](PipelineBase[T, End]):
     @overload
     def lookup_join[A, U](
         self,
-        right: Route[A],
+        right: Route[A | None] | Route[A],
         combine: Callable[[T, A], U],
         *,
         missing: Literal["drop", "wait"] = "drop",
@@ -142,7 +142,7 @@ class JoinMethods[T, End = Any](PipelineBase[T, End]):
     @overload
     def lookup_join[A](
         self,
-        right: Route[A],
+        right: Route[A | None] | Route[A],
         combine: None = None,
         *,
         missing: Literal["none"],
@@ -152,7 +152,7 @@ class JoinMethods[T, End = Any](PipelineBase[T, End]):
     @overload
     def lookup_join[A, U](
         self,
-        right: Route[A],
+        right: Route[A | None] | Route[A],
         combine: Callable[[T, A | None], U],
         *,
         missing: Literal["none"],
@@ -190,7 +190,7 @@ class JoinMethods[T, End = Any](PipelineBase[T, End]):
         Otherwise it is the value that arrived last.
 
         A value of `right` without a key applies to all keys that have none of their own. An event on `right`
-        does not emit a result by itself.
+        does not emit a result by itself. A value of None deletes its row from its time on.
 
         >>> joined = graph.pipe(celsius).lookup_join(offset, lambda value, offset: value + offset)
         >>> operator = joined.into(mirror)
