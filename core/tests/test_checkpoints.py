@@ -90,6 +90,7 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "shadow": lambda g: g.pipe(A).stage(
         Stage("shadow", SHADOW, (Port(1, B), Port(3, PULSE)), {"desired": SIDE})
     ),
+    "silence": lambda g: g.pipe(A).silent_after(1.5, state=True).map(int),
     "silent_for": lambda g: g.pipe(A).silent_after(1.5),
     "start_with": lambda g: g.pipe(A).start_with(-1, -2),
     "switch": lambda g: g.pipe(GATE).switch({True: A, False: B}),

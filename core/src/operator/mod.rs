@@ -58,6 +58,7 @@ mod resistor;
 pub(crate) mod saved;
 mod scatter;
 mod shadow;
+mod silence;
 mod sort;
 mod sorted;
 mod state_gaps;
@@ -598,6 +599,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "resequence" => order::resequence(with),
         "rolling" => compute::rolling(with),
         "sample" => pace::sample(with),
+        "silence" => silence::build(with),
         "silent_for" => pace::silent_for(with),
         "sort" => sort::build(with),
         "start_with" => take::start_with(with),

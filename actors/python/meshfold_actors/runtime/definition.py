@@ -13,6 +13,7 @@ _STORED_SETTINGS: Final = {
     "join": "within by_key out_of_orderness idle missing left_by right_by expire",
     "hysteresis": "low high of high_for? low_for? expire",
     "distinct": "expire",
+    "watchdog": "seconds",
     "lookup_join": "",
     "scan": "",
 }

@@ -54,10 +54,14 @@ class StateShape:
         return msgspec.structs.replace(self._shape, is_empty=is_empty)
 
     def _defaults(self) -> dict[str, str]:
-        """Return the settings of a template that are null by default. An earlier release may lack them."""
+        """Return the settings of a template that are off by default. An earlier release may lack them."""
         config = self._actor.config
         fields = msgspec.structs.fields(config) if self._shape.template and config is not None else ()
-        return {own.encode_name: "null" for own in fields if own.default is None}
+        return {
+            own.encode_name: json.dumps(own.default)
+            for own in fields
+            if own.default is None or own.default is False
+        }
 
     def check(self, name: str, saved: ActorShape) -> None:
         """Raise `WiringError` unless the actor can continue with a state of this shape."""

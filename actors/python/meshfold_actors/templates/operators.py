@@ -47,12 +47,14 @@ class _Operator(NamedTuple):
     :param result: the type of `out`, unless a connection gives it another one. None: as the catalog says
     :param aggregates: the aggregates in the result, by field. A result that is not a record has the name ""
     :param field: the field of its input that a function reads
+    :param outputs: the types of outputs that these parameters change, in the words of the catalog
     """
 
     build: Callable[[Pipeline[Any], _Routes], Pipeline[Any]]
     result: Any = None
     aggregates: Mapping[str, Aggregate[Any]] = {}
     field: str | None = None
+    outputs: Mapping[str, str] = {}
 
 
 class _Stages(Pipeline[Any]):
@@ -78,7 +80,10 @@ class _OperatorTemplate(NativeActor):
         self._try_out()
         return {
             **{port: In(port_type(port, word)) for port, word in inputs.items()},
-            **{port: Out(port_type(port, word)) for port, word in outputs.items()},
+            **{
+                port: Out(port_type(port, word))
+                for port, word in {**outputs, **self._operator.outputs}.items()
+            },
         }
 
     def _try_out(self) -> None:
@@ -420,9 +425,15 @@ def resample(every: Seconds) -> _Operator:
     return _Operator(lambda values, _: values.sample(every))
 
 
-@_operator("in T", "out T", state=(), seconds=30)
-def watchdog(seconds: Seconds) -> _Operator:
-    """Emits the last value of a key once the key has been silent for `seconds`, once for each silence."""
+@_operator("in T", "out T", state=["state"], seconds=30)
+def watchdog(seconds: Seconds, state: bool = False) -> _Operator:
+    """Emits the last value of a key once the key has been silent for `seconds`, once for each silence.
+
+    With `state`, it emits a bool instead: false with the first value of a key, true when that is silent, and
+    false again with its next value, or when the node that wrote it last is retired.
+    """
+    if state:
+        return _Operator(lambda values, _: values.silent_after(seconds, state=True), outputs={"out": "bool"})
     return _Operator(lambda values, _: values.silent_after(seconds))
 
 

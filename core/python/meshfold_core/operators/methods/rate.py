@@ -1,6 +1,6 @@
 """The methods of `Pipeline` that act on the time between values."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from meshfold_core.durations import Duration, EventDuration, positive_ns
 from meshfold_core.errors import WiringError
@@ -41,7 +41,13 @@ class RateMethods[T, End = Any](PipelineBase[T, End]):
         """
         return self.stage(Stage("debounce", {"ns": positive_ns(seconds, "debounce")}))
 
-    def silent_after(self, duration: Duration) -> Pipeline[T, End]:
+    @overload
+    def silent_after(self, duration: Duration, *, state: Literal[False] = False) -> Pipeline[T, End]: ...
+
+    @overload
+    def silent_after(self, duration: Duration, *, state: Literal[True]) -> Pipeline[bool, End]: ...
+
+    def silent_after(self, duration: Duration, *, state: bool = False) -> Pipeline[Any, End]:
         """Detect silence: emit a key's last value once it has had no new value for `duration`.
 
         Time is measured on the graph's clock. Each period of silence produces one result, which has the key
@@ -60,9 +66,15 @@ class RateMethods[T, End = Any](PipelineBase[T, End]):
         >>> graph.latest(mirror).key
         'south'
 
+        :param state: emit whether the key is silent instead: False with its first value, True after
+            `duration`, and False again with its next value. On a durable input, a silence also ends when the
+            node that wrote the key last is retired. The stage keeps each key until then
         :raises WiringError: if `duration` is not above 0
         """
-        return self.stage(Stage("silent_for", {"ns": positive_ns(duration, "silent_after")}))
+        return self._detect_silence(positive_ns(duration, "silent_after"), state=state)
+
+    def _detect_silence(self, duration_ns: int, *, state: bool) -> Pipeline[Any, End]:
+        return self.stage(Stage("silence" if state else "silent_for", {"ns": duration_ns}))
 
     def throttle(self, seconds: Duration) -> Pipeline[T, End]:
         """Pass a value, then discard further values of its key for `seconds`.

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from meshfold_core.durations import Duration, positive_ns
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.operators.key_state import KeyState, Process
 from meshfold_core.operators.pipeline import Pipeline
@@ -26,17 +25,19 @@ PROGRESS_NS: Final = 10 * 10**9
 class NodePipeline[T](Pipeline[T, Consumer]):
     """The pipeline of `Node.pipe`."""
 
-    def silent_after(self, duration: Duration) -> Pipeline[T, Consumer]:
-        """See `Pipeline.silent_after`."""
+    def _detect_silence(self, duration_ns: int, *, state: bool) -> Pipeline[Any, Consumer]:
         inputs = (self._source, *(port.route for stage in self._stages for port in stage.ports))
         stored = [given for given in inputs if given.has_history]
         if not stored:
-            return super().silent_after(duration)
-        timers = Process(partial(_hold, positive_ns(duration, "silent_after")), None, _report, None)
+            return super()._detect_silence(duration_ns, state=state)
+        read_time = (Port(1, read_time_route(stored)),)
+        if state:
+            return self.stage(Stage("silence", {"ns": duration_ns, "read_time": True}, read_time))
+        timers = Process(partial(_hold, duration_ns), None, _report, None)
         clock = {"watermark": True, "pass_every": PROGRESS_NS}
         return self.stage(
             computed("time", _arrival, "time"),
-            Stage("with_time", {"clock": clock}, (Port(1, read_time_route(stored)),)),
+            Stage("with_time", {"clock": clock}, read_time),
             computed("spread", timers, "silent_for"),
             Stage("key_results"),
         )
