@@ -354,8 +354,9 @@ impl Watermarks {
         arrival.origin = number;
         (arrival.watermark, arrival.own_watermark) = (known.watermark, known.watermark);
         let fits = match self.clock.ahead_max {
-            Some(max) => known.ahead.judge(max, time, out.arrival()),
-            None => Fits::Yes,
+            // The result of an open window has the time of its end.
+            Some(max) if !item.is_provisional => known.ahead.judge(max, time, out.arrival()),
+            _ => Fits::Yes,
         };
         if fits == Fits::No && !origin.id.is_local() {
             out.blame(item, ProducerFault::Ahead);

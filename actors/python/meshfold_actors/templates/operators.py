@@ -242,7 +242,8 @@ def window(
     A time or calendar window that still waits after `idle` emits provisional results. They reach routes,
     `key_by` and further windows. An actor that filters or remembers values gets only the final one. With
     `results = "first"`, the window emits only the first result, which has the taint `STATE_PARTIAL` if it is
-    incomplete. With `results = "final"`, it emits only the final one.
+    incomplete. With `results = "final"`, it emits only the final one. With `update_every`, an open window
+    also emits its result so far, as a provisional one.
     """
     named = {"": aggregate} if isinstance(aggregate, str) else aggregate
     require(named, "a window needs an aggregate", "name one")

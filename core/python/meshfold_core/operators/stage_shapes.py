@@ -50,7 +50,7 @@ def _shape(kind: str, settings: dict[str, Any]) -> str:
 
 def _matters(setting: str) -> bool:
     """`since` is the time at which a watchdog was installed. `filters` adds a state that may be absent."""
-    return setting not in ("since", "filters") and not setting.endswith("_max")
+    return setting not in ("since", "filters", "update_every") and not setting.endswith("_max")
 
 
 def realigned(

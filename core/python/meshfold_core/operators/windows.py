@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
 from meshfold_core.concurrency.async_functions import reject_async
-from meshfold_core.durations import Duration, EventDuration, Instant, event_ns
+from meshfold_core.durations import Duration, EventDuration, Instant, event_ns, positive_ns
 from meshfold_core.errors import WiringError
 from meshfold_core.model.arguments import reject_unused
 from meshfold_core.operators.expressions import Aggregate, Expr
@@ -71,6 +71,7 @@ class SessionOptions[T](TypedDict, total=False):
 
 class TumblingOptions[T](SessionOptions[T], total=False):
     empty: bool
+    update_every: Duration | None
 
 
 class CalendarOptions[T](TumblingOptions[T], total=False):
@@ -114,6 +115,7 @@ def time_window_stages(
     late: Route[Any] | None,
     items_max: int,
     keys_max: int | None,
+    update_every: Duration | None = None,
 ) -> tuple[Stage, ...]:
     """Return the stages of a window of event time.
 
@@ -127,6 +129,8 @@ def time_window_stages(
     forms, function = split_aggregate(aggregate)
     config: dict[str, Any] = {**settings, "bounds": bounds or None, "clock": clock, "items_max": items_max}
     config |= {"keys_max": keys_max, "aggregate": forms}
+    if update_every is not None:
+        config["update_every"] = positive_ns(update_every, "update_every")
     ports = () if watermark is None else (Port(1, watermark, replay=True),)
     window = Stage(kind, config, ports, {} if late is None else {"late": late})
     return (window, *result_stages(function, bounds=bounds))

@@ -57,6 +57,9 @@ struct TimeWindow {
     /// Whether the windows of a known key have results without items.
     #[serde(default)]
     empty: bool,
+    /// After how long a change of an open window is published as a provisional result, ns.
+    #[serde(default)]
+    update_every: Option<i64>,
     /// For how long a key is known after its last window with items, ns.
     #[serde(default)]
     expire: Option<i64>,
@@ -109,7 +112,7 @@ pub(super) fn time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
             "expire can be at most {EMPTY_MAX} empty windows long"
         )));
     }
-    Ok(Box::new(Windowed::new(
+    let windows = Windowed::new(
         frame,
         content,
         given.bounds,
@@ -123,7 +126,8 @@ pub(super) fn time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
             expire,
             is_default: given.empty && given.expire.is_none(),
         },
-    )))
+    );
+    Ok(Box::new(windows.updating_every(given.update_every)))
 }
 
 #[derive(Deserialize)]

@@ -97,6 +97,8 @@ pub(super) struct Windowed<S> {
     outages: Outages,
     /// Whether anything takes its provisional results.
     is_provisional: bool,
+    /// See `TimeWindow::update_every`.
+    update_every: Option<i64>,
     /// How many keys have been due in the present step.
     swept: usize,
     pause: Option<Pause>,
@@ -147,6 +149,7 @@ impl<S: Shape> Windowed<S> {
             items: Usage::default(),
             outages: Outages::default(),
             is_provisional: false,
+            update_every: None,
             swept: 0,
             pause: None,
             deferred: Sorted::default(),
@@ -281,7 +284,7 @@ impl<S: Shape> Windowed<S> {
         if let Some(id) = update {
             self.updates.insert(id, (key.clone(), (number, time)));
         }
-        if is_shown {
+        if is_shown || self.update_every.is_some() {
             self.note_change(key, time, now);
         }
         if is_new {
@@ -612,6 +615,10 @@ impl<S: Shape> Operator for Windowed<S> {
     fn on_end(&mut self, now: i64, out: &mut Out) {
         without_pause(out, |out| self.proceed(now, out));
         self.end(now, out);
+    }
+
+    fn resume(&mut self, now: i64) {
+        self.resume_updates(now);
     }
 
     fn busy(&self) -> bool {

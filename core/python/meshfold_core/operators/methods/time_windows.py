@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from meshfold_core.durations import Duration, EventDuration, Instant
+from meshfold_core.errors import WiringError
 from meshfold_core.guesses import (
     KEYS_OF_WINDOWS,
     explain_keywords,
@@ -177,6 +178,7 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
         ahead_max: EventDuration | None = None,
         late: Route[T] | None = None,
         idle: Duration | None = None,
+        update_every: Duration | None = None,
         items_max: int = ITEMS_MAX,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
@@ -233,6 +235,8 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
         :param late: the route for values that are late or too far ahead. Without it, they are only counted
         :param idle: how long after its end a window waits for an origin before it emits a provisional result.
             The default is 5 minutes, and no limit for events of the same graph
+        :param update_every: publish the result so far while the window is open, as a provisional result this
+            long after it has changed. A key without new values publishes nothing
         :param items_max: the maximum number of individually stored values. Further values are dropped and
             counted, and taint the next result DELIVERY_DROPPED. A producer that has less than an equal
             share may still add values, up to twice the maximum in all
@@ -252,6 +256,7 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
             bounds=bounds,
             watermark=watermark,
             late=late,
+            update_every=update_every,
             items_max=items_max,
             keys_max=keys_max,
         )
@@ -421,6 +426,7 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
         ahead_max: EventDuration | None = None,
         late: Route[T] | None = None,
         idle: Duration | None = None,
+        update_every: Duration | None = None,
         items_max: int = ITEMS_MAX,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
@@ -446,6 +452,7 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
             bounds=bounds,
             watermark=watermark,
             late=late,
+            update_every=update_every,
             items_max=items_max,
             keys_max=keys_max,
         )
@@ -581,6 +588,7 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
         ahead_max: EventDuration | None = None,
         late: Route[T] | None = None,
         idle: Duration | None = None,
+        update_every: Duration | None = None,
         items_max: int = ITEMS_MAX,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
@@ -619,6 +627,7 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
             bounds=bounds,
             watermark=watermark,
             late=late,
+            update_every=update_every,
             items_max=items_max,
             keys_max=keys_max,
         )
@@ -639,7 +648,14 @@ class TimeWindowMethods[T, End = Any](PipelineBase[T, End]):
 
         :param which: `first` passes the first update as if it were final, and tainted STATE_PARTIAL if it is
             not. Use it for alarms. `final` passes only the final one
-        :raises WiringError: for another value
+        :raises WiringError: for another value, or for `first` after a window with `update_every`
         """
         check_choice("which", which, ("first", "final"))
+        windows = [stage for stage in self._stages if stage.kind in ("window_time", "final_result")]
+        if which == "first" and windows and windows[-1].config.get("update_every"):
+            raise WiringError(
+                "the first result of a window with `update_every` has only its first values",
+                fix='remove update_every, or use results("final")',
+                item="results",
+            )
         return self.stage(Stage(f"{which}_result"))

@@ -3,6 +3,8 @@
 //! A window has one when the watermark has reached its end, or `idle` after both its end and its first item, by the time
 //! of storage. It then has another whenever it has changed. Provisional items count only towards provisional results, so
 //! no final result depends on when any of this happens.
+//!
+//! With `update_every`, an open window also has one that long after it has changed. That does not count as `shown`.
 
 use super::{Pane, Shape, Windowed};
 use crate::operator::keyed::Key;
@@ -13,6 +15,23 @@ use crate::operator::{Item, Out};
 const UPDATE_DELAY: i64 = SECOND;
 
 impl<S: Shape> Windowed<S> {
+    pub(in crate::operator::window) fn updating_every(mut self, ns: Option<i64>) -> Self {
+        self.update_every = ns;
+        self
+    }
+
+    /// Let no update of a loaded state wait for longer than it would now, whatever the steady clock has shown before.
+    pub(super) fn resume_updates(&mut self, now: i64) {
+        let Some(every) = self.update_every else {
+            return;
+        };
+        let times = self.keys.iter().map(|(_, entry)| entry.state.update_at);
+        if let Some(last) = times.filter(|at| *at != NOTHING).max() {
+            let least = last.saturating_sub(every.max(UPDATE_DELAY));
+            self.state.offset = self.state.offset.max(least.saturating_sub(now));
+        }
+    }
+
     /// Return the time of storage at a steady time.
     fn storage_time(&self, now: i64) -> i64 {
         now.saturating_add(self.state.offset)
@@ -52,18 +71,26 @@ impl<S: Shape> Windowed<S> {
         }
     }
 
-    /// Record that a slice has changed, for its windows that have had a provisional result.
+    /// Record that a slice has changed, for its windows that have had a provisional result, and those that are open.
     pub(super) fn note_change(&mut self, key: &Key, slice: i64, now: i64) {
-        let delay = UPDATE_DELAY.min(self.watermarks.clock.patience());
-        let update_at = self.storage_time(now).saturating_add(delay);
+        let (time, patience) = (self.storage_time(now), self.watermarks.clock.patience());
+        let every = self.update_every.filter(|_| self.is_provisional);
         let (Some(entry), Some(frame)) = (self.keys.get_mut(key), self.shape.frame()) else {
             return;
         };
         let open = &mut entry.state;
-        let (done, shown) = (open.done, open.shown);
-        let ends = frame.ends(slice).take_while(|end| *end <= shown);
-        open.changed.extend(ends.filter(|end| *end > done));
-        if open.update_at == NOTHING && !open.changed.is_empty() {
+        let (done, mut update_at) = (open.done, open.update_at);
+        for end in frame.ends(slice).filter(|end| *end > done) {
+            let delay = match every {
+                _ if end <= open.shown => UPDATE_DELAY.min(patience),
+                Some(every) => every,
+                None => break,
+            };
+            open.changed.insert(end);
+            // The windows of a key share a timer.
+            update_at = update_at.min(time.saturating_add(delay));
+        }
+        if update_at < open.update_at {
             open.update_at = update_at;
             self.schedule(key);
         }

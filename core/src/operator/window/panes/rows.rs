@@ -73,6 +73,9 @@ impl<S: Shape> Windowed<S> {
                 let summary = Summary::add_rows(known, &self.content, &chunk, &numbers, row..next);
                 slice.summary = Some(summary);
             }
+            if self.update_every.is_some() {
+                self.note_change(&None, place.1, now);
+            }
             row = next;
         }
         self.keys.touch_known(&None);
