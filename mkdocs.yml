@@ -128,6 +128,7 @@ nav:
       - reference/settings.md
       - reference/chart-values.md
       - reference/durable-routes.md
+      - reference/corrected-readings.md
       - reference/consumers.md
       - reference/event-time.md
       - reference/compatibility.md

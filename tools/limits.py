@@ -36,6 +36,8 @@ have settings instead. For what one machine carries, see [Sizing](../performance
 | {event.rs PARENT_RANGES_MAX} |
 | the levels of a JSON value | {src/json.rs DEPTH_MAX} |
 | the events of one `node.bridge.append` | {appender.py EVENTS_MAX} |
+| the versions of a reading whose repeats are dropped | {reading_table.py VERSIONS_MAX} |
+| the corrected readings in the range of a page or an export | {history/corrections.py CORRECTIONS_MAX} |
 
 ## Routes
 

@@ -49,9 +49,8 @@ class _Patch:
         )
         earlier = f"[EarlierShape({codecs()[name].since}, Earlier{kind})]"
         if name.startswith("call."):
-            self.edit(
-                module, "answered_by=", f"response_since={LEVEL}, earlier_responses={earlier}, answered_by="
-            )
+            versions = r"response_since=\w+,(\s+earlier_responses=\[.*)\],"
+            self.edit(module, versions, rf"response_since={LEVEL},\1, *{earlier}],")
         elif f'Codec("{name}", {kind}' in self.modules[module]:
             call = rf'(Codec\("{name}", {kind}[^)]*?)(?:, since=\d+)?\)'
             self.edit(module, call, rf"Versioned\1, since={LEVEL}, earlier={earlier})")

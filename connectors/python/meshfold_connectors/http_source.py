@@ -150,6 +150,8 @@ class HttpSource:
         self.replays = cursor is not None or "last_poll_time" in names
         self._decoder = MessageDecoder(fields)
         self._has_ids = "id" in (fields or {})
+        # An API returns its records again, also with other times.
+        self.id_scope = "record"
         self._has_records = "each" in (fields or {})
         self._key = key
         self._method = method

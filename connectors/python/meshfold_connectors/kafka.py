@@ -280,6 +280,8 @@ class KafkaSource:
         self._topics = list(topics)
         self.topic_filters = [TopicFilter(self._cluster.servers, topic.split(".")) for topic in topics]
         self._decoder = MessageDecoder(fields, ".")
+        # A message that is sent again has another timestamp.
+        self.id_scope = "time" if self._decoder.has_time else "value"
         self._group = group
         self._consumer: Any = None
         self._admin: Any = None

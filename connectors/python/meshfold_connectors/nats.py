@@ -184,6 +184,8 @@ class NatsSource:
         self.topic_filters = [TopicFilter(servers, levels, is_prefix=subject.split(".")[-1] == ">")]
         self._stream = _checked_stream(stream)
         self._decoder = MessageDecoder(fields, ".")
+        # A message that is sent again has another timestamp.
+        self.id_scope = "time" if self._decoder.has_time else "value"
         self._consumer: Any = None
         self._unacknowledged: list[Msg] = []
 

@@ -25,6 +25,7 @@ from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.protocol.limits import API_OPEN_REQUESTS, API_WORK
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.route_lookup.routes import stored_state
+from meshfold_ops.lookup.event_versions import find_versions
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 TRACE = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}
@@ -67,6 +68,25 @@ async def test_provisional_results_are_marked_and_streamed_on_request(api: ApiMe
             while len(received) < len(values):
                 received += values_of(await anext(messages))
         assert received == values
+
+
+async def test_a_token_corrects_its_own_readings_and_needs_a_permission_for_others(api: ApiMesh) -> None:
+    till, other_node = api.clients
+    path = await numbers(api, "corrected", 1, 2, 3) + "/events"
+    named = await till.submit(path, events=[{"value": 4}], producer="run-1", sequence=1)
+    first, second, third, _ = (event["id"] for event in (await till.read(path))["events"])
+    assert (await till.submit(f"{path}/{first}/replace", value=11))["replaces"] == first
+    await other_node.submit(f"{path}/{named['ids'][0]}/withdraw", producer="run-1")
+    await till.submit(f"{path}/{second}/replace", 422, value="text")
+    await till.submit(f"{path}/no-id/withdraw", 400)
+    for role, status in (("scanner", 403), ("viewer", 403), ("clerk", 200)):
+        async with ApiClient(api.urls[1], await api.operator.tokens.create(f"as-{role}", role)) as client:
+            await client.submit(f"{path}/{third}/withdraw", status)
+    assert values_of(await till.read(path)) == [2, 11]
+    versions = (await till.read(path, replaced="true"))["events"]
+    assert [event["replaces"] for event in versions if event.get("withdrawn")] == [named["ids"][0], third]
+    cause = await api.operator.diagnostics.why(third)
+    assert (await find_versions(api.operator, cause))[-1].author == "token:as-clerk through api-1"
 
 
 async def test_a_batch_is_validated_and_stored_once(api: ApiMesh) -> None:

@@ -6,7 +6,8 @@ import pytest
 
 import meshfold as mf
 from meshfold_mesh.durable.history.scanner import Scanner
-from meshfold_native import publish_withdrawal
+
+pytestmark = pytest.mark.slow
 
 KWH = mf.route("north/meter/kwh", float, retention="90d")
 KEPT = mf.route("north/meter/kept", float, retention="90d", latest=True)
@@ -16,12 +17,11 @@ START = 1_893_456_000 * 10**9 - 1000 * HOUR
 
 
 async def replace(node, event, value):
-    return await node.publish(event.route, value, time=event.time, key=event.key, _replaces=event)
+    return await node.replace(event.route, event, value)
 
 
 async def withdraw(node, event):
-    publish_withdrawal(node.bridge.graph, event.route, time=event.time, key=event.key, _replaces=event)
-    await node.bridge.share(event.route).reached("broker")
+    await node.withdraw(event.route, event)
 
 
 async def corrected_readings(node, route=KWH):
@@ -89,6 +89,7 @@ async def test_pages_read_only_the_blocks_that_have_corrections_in_advance(simul
             await replace(north, events[3], "new")
             await replace(north, events[39], "newest")
     await withdraw(north, events[79])
+    await north.history(TEXTS, until=START)
     searched = []
     corrections = Scanner.corrections
     monkeypatch.setattr(Scanner, "corrections", lambda *args: searched.append(1) or corrections(*args))

@@ -111,7 +111,7 @@ def _query(request: Request) -> dict[str, str | int]:
     if len(query) < len(request.query_params.multi_items()):
         raise ValueError("a parameter is repeated")
     query.pop("access_token", None)
-    for name in ("latest", "provisional"):
+    for name in ("latest", "provisional", "replaced"):
         if query.get(name) in ("true", "false"):
             query[name] = query[name] == "true"
     # The lax mode of msgspec would also accept a number as a time.

@@ -134,6 +134,25 @@ class PublishResponse(msgspec.Struct):
     stored: bool
 
 
+class WithdrawRequest(_Input, kw_only=True):
+    """Without `corrects`, a token states the `producer` with which it has published the reading, if any."""
+
+    producer: Annotated[str, Meta(min_length=1, max_length=128)] | UnsetType = UNSET
+
+
+class ReplaceRequest(WithdrawRequest):
+    """The new value of a reading."""
+
+    value: _Value
+
+
+class CorrectionResponse(msgspec.Struct):
+    """The ids of the stored correction, and of the first version of its reading."""
+
+    id: str
+    replaces: str
+
+
 class Event(msgspec.Struct):
     """An event. The value of a lazy payload is null."""
 

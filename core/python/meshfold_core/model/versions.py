@@ -4,17 +4,29 @@ The content of a route is the newest version of each, unless that is a withdrawa
 timestamp, so the order of arrival does not matter.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
-from meshfold_native import correction_indices
+from meshfold_core.model.route import Route
+from meshfold_native import GraphBase, correction_indices, publish_withdrawal
 
-__all__ = ("CORRECTIONS_LEVEL", "CurrentVersions", "is_newer_version")
+__all__ = ("CORRECTIONS_LEVEL", "WITHDRAWN", "CurrentVersions", "is_newer_version", "publish_version")
 
 #: The first format level that has corrections and reading ids.
 CORRECTIONS_LEVEL: Final = 5
+#: Stands for the value of a withdrawal, because None can be a value.
+WITHDRAWN: Final = object()
+
+
+def publish_version(
+    graph: GraphBase, route: Route[Any], value: object, envelope: Mapping[str, Any]
+) -> Event[Any]:
+    """Publish a value, or with `WITHDRAWN` a withdrawal. It raises the errors of `Graph.publish`."""
+    if value is WITHDRAWN:
+        return publish_withdrawal(graph, route, **envelope)
+    return graph.publish(route, value, **envelope)
 
 
 def _reading_of(event: Event[Any]) -> tuple[str, FullKey, int]:

@@ -48,7 +48,8 @@ class Reading:
     :param value: a value that matches the route's schema
     :param key: the key of the event, such as a tag or a topic
     :param time: when the device measured the value. The default is now
-    :param id: the deduplication id. A reading is dropped if a recent one had the same key and id
+    :param id: identifies the reading, together with its key and its time. Another value replaces it, and a
+        repeat of any earlier value is dropped. Without a time, another value is a new reading
     :param quality: `uncertain` and `bad` describe a tag, and go to the quality route. `refused` marks an
         unusable message, which goes to the route for rejected records
     :param reason: why the quality is not `good`
@@ -241,6 +242,9 @@ class Source(Protocol):
     The node reports its clock for a source only while that has read all that there is. A source can state
     this with an attribute `holds_readings`, which is true while it knows of readings that `read` has not
     returned yet. Otherwise a backlog ends with a current reading, or when `read` waits for three seconds.
+
+    An attribute `id_scope` says what identifies a reading besides its key and `id`: its `time`, which is the
+    default; its `value`, if the times are not those of the device; or nothing more, for a `record`.
 
     A source lists the values of `Reading.kind` that it returns besides `change` in an attribute `kinds`. With
     `history`, the results of an origin wait after its snapshot until no history has arrived for 15 seconds.

@@ -16,6 +16,7 @@ from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.connectors.side_routes import quality_route
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.delivery.handler_spec import HandlerSpec
+from meshfold_mesh.durable.reading_table import IdScope
 
 __all__ = ("SinkOptions", "SourceOptions", "election_of")
 
@@ -44,6 +45,7 @@ class SourceOptions:
     ahead_ns: int | None
     behind_ns: int | None
     ids_max: int
+    id_scope: IdScope
     max_age_ns: int | None
     setpoints: WriteBinding[Any, Any] | None
     #: the keys that the source is known to have before it connects
@@ -112,6 +114,7 @@ class SourceOptions:
             ahead_ns,
             behind_ns,
             ids_max,
+            getattr(source, "id_scope", "time"),
             max_age_ns(into.max_age if max_age is None else max_age),
             setpoints,
             tag_keys,

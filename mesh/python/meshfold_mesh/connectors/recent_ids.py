@@ -1,4 +1,4 @@
-"""The ids of a source's most recent readings, for deduplication.
+"""The ids of a source's most recent readings, for deduplication below the format level of corrections.
 
 Each transaction saves only the ids that it added, as one chunk.
 """
@@ -17,6 +17,10 @@ DIGEST_BYTES: Final = 12
 _CHUNK: Final = Codec("source.recent_ids", tuple[int, list[bytes]])
 
 
+def _digest(key: str | None, reading_id: str | int) -> bytes:
+    return hashlib.blake2s(ascii((key, reading_id)).encode(), digest_size=DIGEST_BYTES).digest()
+
+
 class RecentIds:
     """Keeps at least the last `ids_max` ids.
 
@@ -32,9 +36,23 @@ class RecentIds:
         self._known = {digest for _, digests in chunks for digest in digests}
         self._added: list[bytes] = []
 
+    def __bool__(self) -> bool:
+        return bool(self._known)
+
+    def has(self, key: str | None, reading_id: str | int) -> bool:
+        """Return whether it has an id of a key."""
+        return _digest(key, reading_id) in self._known
+
+    def clear(self) -> dict[str, bytes]:
+        """Forget all ids, and return the store updates that remove them."""
+        values = {f"{self._prefix}{number}": REMOVED for number, _ in self._chunks}
+        self._chunks.clear()
+        self._known.clear()
+        return values
+
     def add(self, key: str | None, reading_id: str | int) -> bool:
         """Record an id of a key. Return whether it is new."""
-        digest = hashlib.blake2s(ascii((key, reading_id)).encode(), digest_size=DIGEST_BYTES).digest()
+        digest = _digest(key, reading_id)
         if digest in self._known:
             return False
         self._known.add(digest)

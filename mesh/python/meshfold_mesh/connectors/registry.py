@@ -17,6 +17,7 @@ from meshfold_mesh.connectors.source_runner import SourceRunner
 from meshfold_mesh.connectors.table_changes import TableChanges
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
+from meshfold_mesh.durable.reading_writer import ReadingWriter
 from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.live import Bridge
@@ -49,6 +50,7 @@ class ConnectorRegistry:
         scope: Scope,
         routes: DurableRoutes,
         share: Callable[[Route[Any]], Bridge],
+        reading_writer: Callable[[Route[Any]], ReadingWriter],
         write_servers: Mapping[str, WriteServer],
         election: Callable[[str], Election],
         voters: VoterClient,
@@ -61,6 +63,7 @@ class ConnectorRegistry:
         self._scope = scope
         self._routes = routes
         self._share = share
+        self._reading_writer = reading_writer
         self._write_servers = write_servers
         self._election = election
         self._runs: dict[str, SourceRunner] = {}
@@ -112,6 +115,7 @@ class ConnectorRegistry:
             parent=self._scope,
             committer=committer,
             shares=shares,
+            writer=self._reading_writer(route),
             serve=self._serve,
             source=TableChanges(source, self._routes, shares[0]) if options.is_table else source,
             options=options,

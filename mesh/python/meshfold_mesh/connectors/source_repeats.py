@@ -13,6 +13,7 @@ from meshfold_mesh.connectors.source_gaps import SourceGaps
 from meshfold_mesh.connectors.source_origins import own_time_ns
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.history.stored_events import digest_of
+from meshfold_mesh.durable.reading_table import ReadingId
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 
 __all__ = ("SourceRepeats",)
@@ -83,17 +84,37 @@ class SourceRepeats:
             self._gaps.add("retired", *times_ns)
         return max(starts, default=None)
 
-    def is_repeat(self, reading: Reading, time_ns: int | None, now_ns: int) -> bool:
-        """Set `digest`, and return whether the next reading is stored."""
+    def _has_id_alone(self, reading: Reading, own: ReadingId) -> bool:
+        """Return whether an event from below the format level of corrections seems to be this reading."""
+        stored = self._earlier.stored
+        if stored is None or not stored.has_offset(digest_of(self._name, reading.key, reading.id)):
+            return False
+        return own.scope != "time" or stored.has_time(reading.key, own.time_ns or 0)
+
+    def is_repeat(
+        self, reading: Reading, time_ns: int | None, now_ns: int, own: ReadingId | None, *, is_new: bool
+    ) -> bool:
+        """Set `digest`, and return whether the next reading is stored.
+
+        :param is_new: False if another version of it is known, whose value may be unknown
+        """
+        self._set_digest(reading, time_ns, own)
+        if not is_new:
+            return self._earlier.stored is not None and self._earlier.stored.has_offset(self.digest)
+        return self._is_stored(reading, time_ns, now_ns) if self._until_ns or self.elected_ns else False
+
+    def _set_digest(self, reading: Reading, time_ns: int | None, own: ReadingId | None) -> None:
         self.digest = b""
-        if reading.id is not None:
+        if own is not None and not self._has_id_alone(reading, own):
+            self.digest = digest_of(self._name, own.identity, own.value)
+        elif reading.id is not None:
             self.digest = digest_of(self._name, reading.key, reading.id)
         elif reading.position is not None:
             self._index = self._index + 1 if reading.position == self._position else 0
             self._position = reading.position
             self.digest = digest_of(self._name, reading.position, self._index, time_ns)
-        if not (self._until_ns or self.elected_ns):
-            return False
+
+    def _is_stored(self, reading: Reading, time_ns: int | None, now_ns: int) -> bool:
         stored = self._earlier.stored
         if stored is None:
             is_doubtful = self._is_replaying if time_ns is None else time_ns <= self._until_ns

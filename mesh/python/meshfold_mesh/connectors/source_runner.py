@@ -19,6 +19,7 @@ from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_store import SourceStore
 from meshfold_mesh.durable.disk.committer import Committer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
+from meshfold_mesh.durable.reading_writer import ReadingWriter
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -46,6 +47,7 @@ class SourceRunner(ConnectorRunner):
         parent: Scope,
         committer: Committer,
         shares: Sequence[DurablePublisher],
+        writer: ReadingWriter,
         serve: ServeRequests,
         source: Source,
         options: SourceOptions,
@@ -69,6 +71,7 @@ class SourceRunner(ConnectorRunner):
             me=me,
             committer=committer,
             shares=shares,
+            writer=writer,
             options=options,
             tally=self._tally,
             progress=self._progress,

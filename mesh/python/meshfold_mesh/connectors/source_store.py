@@ -21,6 +21,7 @@ from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.model.versions import WITHDRAWN, publish_version
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
 from meshfold_core.record_codec import Codec, VersionedCodec
 from meshfold_core.text import encodable
@@ -31,13 +32,15 @@ from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.quality_tracker import TAGS_MAX, QualityChange, QualityTracker
 from meshfold_mesh.connectors.read_progress import ReadProgress
 from meshfold_mesh.connectors.reading_run import ReadingRun
-from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
+from meshfold_mesh.connectors.source_ids import SourceIds
 from meshfold_mesh.connectors.source_origins import KEY_BYTES_MAX, SourceOrigins, is_valid_key
 from meshfold_mesh.connectors.source_outages import SourceOutages
 from meshfold_mesh.connectors.source_repeats import STAMP_NS, SourceRepeats
 from meshfold_mesh.durable.disk.committer import Committer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
+from meshfold_mesh.durable.reading_table import KnownReading
+from meshfold_mesh.durable.reading_writer import ReadingWriter
 from meshfold_mesh.durable.writing.outage import outage_reports
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
@@ -70,7 +73,9 @@ class SourceStore:
     """The saved state of a source.
 
     :param shares: the publishers of its route and of the two companion routes
-    :param tally: counts the readings that were `published`, `repeated`, `refused` or `not_good`
+    :param tally: counts the readings that were `published`, `repeated`, `refused` or `not_good`, and of the
+        first those that have `corrected` another
+    :param writer: that of the readings with ids on its route
     :param earlier: if the source may deliver readings again that the broker has
     :param taken_keys: by key, the other node that publishes it
     """
@@ -81,6 +86,7 @@ class SourceStore:
         me: ThisNode,
         committer: Committer,
         shares: Sequence[DurablePublisher],
+        writer: ReadingWriter,
         options: SourceOptions,
         tally: Counter[str],
         progress: ReadProgress,
@@ -102,7 +108,9 @@ class SourceStore:
         self._refused = refused_route(options.route)
         self._key = f"source/{options.route.address}/{options.name}"
         self._saved = _SavedSource()
-        self._ids = RecentIds("", options.ids_max, ())
+        self._writer = writer
+        writer.limits[options.name] = options.ids_max
+        self._ids = SourceIds(options, writer, "", ())
         #: None while the source has no snapshots
         self._last: LastValues | None = None
         #: a snapshot up to this time may have been published before, if its key has no last value
@@ -155,14 +163,14 @@ class SourceStore:
         It raises the errors of `LocalStore`.
         """
         store = self._committer.store
-        async with self._holding():
+        async with self._writer.turn(), self._holding():
             pass
         await self._committer.wait_for_writes()
         self._saved = _SavedSource()
         if value := await store.get(self._key):
             self._saved = _SOURCE.decode(value)
         prefix = f"{self._key}/ids/"
-        self._ids = RecentIds(prefix, self._options.ids_max, await store.scan(prefix))
+        self._ids = SourceIds(self._options, self._writer, prefix, await store.scan(prefix))
         identities = await store.get(f"{self._key}/identities")
         self.identities = self._stored_identities = _IDENTITIES.decode(identities) if identities else {}
         await self._load_last_values()
@@ -215,7 +223,7 @@ class SourceStore:
     async def save_offset(self, offset: bytes) -> None:
         """See `Setup.save_offset`."""
         # A transaction of the last connection may still be running.
-        async with self._holding():
+        async with self._writer.turn(), self._holding():
             self._saved.offset = offset
             written = self._committer.write((), {self._key: _SOURCE.encode(self._saved)})
         await written.wait()
@@ -263,6 +271,17 @@ class SourceStore:
         )
 
     async def _transaction(
+        self, readings: Readings | None, changes: list[QualityChange], identities: dict[str, str]
+    ) -> asyncio.Event:
+        async with self._writer.turn():
+            if readings is not None:
+                now_ns = SystemClock.wall_ns()
+                await self._ids.prepare(
+                    readings.items, now_ns, self._me.format_level, is_stamped=self._origins.is_stamping
+                )
+            return await self._write(readings, changes, identities)
+
+    async def _write(
         self, readings: Readings | None, changes: list[QualityChange], identities: dict[str, str]
     ) -> asyncio.Event:
         async with self._holding():
@@ -381,9 +400,10 @@ class SourceStore:
         time = time_ns = None
         for reading in readings:
             key = reading.key
-            if reading.id is not None and not self._ids.add(key, reading.id):
+            if reading.id is not None and self._ids.is_repeat(reading):
                 self._skip(reading, run)
                 continue
+            own = None if reading.id is None else self._ids.of(reading)
             if reading.quality == "refused":
                 return run, (reading, reading.reason)
             try:
@@ -396,16 +416,18 @@ class SourceStore:
                     time = reading.time
                 if type(reading.value) not in _NUMBERS:
                     _check_size(route, reading.value)
-                if (repeats is not None and repeats.is_repeat(reading, time_ns, now_ns)) or (
-                    reading.kind != "change" and self._is_known(reading, time_ns, run, now_ns)
-                ):
+                is_new = own is None or own.identity not in self._writer.table
+                if (
+                    repeats is not None and repeats.is_repeat(reading, time_ns, now_ns, own, is_new=is_new)
+                ) or (reading.kind != "change" and self._is_known(reading, time_ns, run, now_ns)):
                     self._skip(reading, run)
                     continue
             except _INVALID as error:
                 return run, (reading, str(error) if is_valid_key(key) else _INVALID_KEY)
             run.readings.append(reading)
             run.times.append(time_ns)
-            run.offsets.append(b"" if repeats is None else repeats.digest)
+            run.offsets.append(repeats.digest if repeats is not None and is_new else b"")
+            run.has_ids |= own is not None
         return run, None
 
     def _skip(self, repeat: Reading, run: ReadingRun) -> None:
@@ -446,31 +468,66 @@ class SourceStore:
         """Publish readings in columns, and add the changes of quality.
 
         A reading that has to wait, has a trace or is invalid is published on its own, with those after it.
+        Readings with ids are not published in columns.
         """
         route = self._options.route
-        before_seq = self._graph.flow.published(route)
-        # The end of an outage needs the time of its event.
-        if run.is_uniform and not (self._outages and run.times[0] is None):
+        index = 0
+        while index < len(run.readings):
+            before_seq = self._graph.flow.published(route)
             with contextlib.suppress(*_INVALID):
-                run.publish(self._graph, route)
-        count = self._graph.flow.published(route) - before_seq
-        self._attributions[route.address].count(count)
-        self._record(run.part(0, count), before_seq + 1, changes, now_ns, now_s)
-        for index in range(count, len(run.readings)):
+                if run.has_ids:
+                    self._publish_new(run, index)
+                # The end of an outage needs the time of its event.
+                elif not index and run.is_uniform and not (self._outages and run.times[0] is None):
+                    run.publish(self._graph, route)
+            if count := self._graph.flow.published(route) - before_seq:
+                self._attributions[route.address].count(count)
+                self._record(run.part(index, index + count), before_seq + 1, changes, now_ns, now_s)
+                index += count
+            if index < len(run.readings):
+                single = run.part(index, index + 1)
+                if (event := await self._publish_one(single)) is not None:
+                    self._record(single, event.seq, changes, now_ns, now_s, event.time)
+                index += 1
+
+    def _publish_new(self, run: ReadingRun, start: int) -> None:
+        """Publish the readings from an index on, as long as they are first versions with ids."""
+        writer = self._writer
+        route = self._options.route
+        for index in range(start, len(run.readings)):
             reading = run.readings[index]
-            try:
-                event = await self._publish(
-                    route,
-                    reading.value,
-                    key=reading.key,
-                    time=run.times[index],
-                    traceparent=reading.traceparent,
-                    tracestate=reading.tracestate,
-                )
-            except _INVALID as error:
-                await self._reject(reading, str(error))
-            else:
-                self._record(run.part(index, index + 1), event.seq, changes, now_ns, now_s, event.time)
+            own = self._ids.of(reading)
+            if own is None or own.identity in writer.table or (self._outages and own.time_ns is None):
+                return
+            envelope = writer.first_envelope(own, _envelope(reading, own.time_ns))
+            event = self._graph.try_publish(route, reading.value, **envelope)
+            writer.table.put(own.identity, KnownReading.of(own, event))
+
+    async def _publish_one(self, single: ReadingRun) -> Event[Any] | None:
+        """Publish a run of one reading. Return its event, if that is a first version."""
+        reading = single.readings[0]
+        envelope = _envelope(reading, single.times[0])
+        route = self._options.route
+
+        async def publish(value: object, envelope: dict[str, Any]) -> Event[Any]:
+            if value is not WITHDRAWN:
+                return await self._publish(route, value, **envelope)
+            await self._seal()
+            self._attributions[route.address].count()
+            return publish_version(self._graph, route, value, envelope)
+
+        try:
+            if (own := self._ids.of(reading)) is None:
+                return await publish(reading.value, envelope)
+            event = await self._writer.publish(own, reading.value, envelope, publish)
+        except _INVALID as error:
+            await self._reject(reading, str(error))
+            return None
+        if event is None:
+            self._tally["repeated"] += 1
+        elif event.is_correction:
+            self._tally.update(("published", "corrected"))
+        return None if event is None or event.is_correction else event
 
     def _record(
         self,
@@ -555,6 +612,13 @@ class SourceStore:
             event = await self._graph.apublish(route, value, **envelope)
         self._attributions[route.address].count()
         return event
+
+
+def _envelope(reading: Reading, time_ns: int | None) -> dict[str, Any]:
+    envelope: dict[str, Any] = {"key": reading.key, "time": time_ns}
+    if reading.traceparent is not None:
+        envelope |= {"traceparent": reading.traceparent, "tracestate": reading.tracestate}
+    return envelope
 
 
 def _check_size(route: Route[Any], value: object) -> None:

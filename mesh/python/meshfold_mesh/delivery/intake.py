@@ -29,7 +29,13 @@ from meshfold_mesh.base.converters import Converters
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.waits import record_waits
 from meshfold_mesh.member.refusals import Refusals
-from meshfold_native import batch_events, invalid_events, invalid_payloads, sampled_in_batch
+from meshfold_native import (
+    batch_events,
+    correction_indices,
+    invalid_events,
+    invalid_payloads,
+    sampled_in_batch,
+)
 
 __all__ = ("Intake", "ValidatedEvents")
 
@@ -97,6 +103,8 @@ class Intake:
         """
         payload, invalid = self._convert(batch)
         events = self._events(batch, payload, taints)
+        if indices := correction_indices(events):
+            self._refusals.record_corrections(batch.sender, [events[index] for index in indices])
         if cache_values:
             invalid += invalid_events(self.route, events)
         elif payload is not None:

@@ -4,16 +4,18 @@ Each case is counted for `status` and the metrics, written to the audit log, and
 """
 
 from collections import Counter, deque
-from typing import Final
+from typing import Any, Final
 
 from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader, SecurityError
 from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.access import Decision
 from meshfold_core.ports.transport import TransportEvent
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.producer_faults import ProducerFaults
+from meshfold_mesh.member.withdrawals import Withdrawals
 from meshfold_mesh.protocol.node_queries import Denial
 from meshfold_mesh.telemetry import Recorder
 from meshfold_security import Identity
@@ -68,6 +70,7 @@ class Refusals:
         self._audit = audit
         self.recorder = recorder
         self._producers = producers
+        self.withdrawals = Withdrawals()
         #: rejected frames by reason
         self.rejected: Counter[str] = Counter()
         #: actions denied for lack of a grant: to this node, or by it
@@ -89,6 +92,10 @@ class Refusals:
         self.reject("schema", route)
         where = f"{route}: {mismatch[:MISMATCH_CHARS_MAX]}" if mismatch else route
         self._producers.record(producer, "invalid", where)
+
+    def record_corrections(self, signer: bytes, corrections: list[Event[Any]]) -> None:
+        """Record corrections that a reader has got."""
+        self.withdrawals.record(self._directory.name_of(signer), corrections)
 
     def omit_fields(self, producer: bytes, route: str, fields: list[str]) -> None:
         """Record that a sink has omitted fields from the values of a producer."""

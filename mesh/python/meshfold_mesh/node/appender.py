@@ -13,9 +13,9 @@ window of time.
 
 import asyncio
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import (
@@ -32,6 +32,7 @@ from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route, max_age_ns
+from meshfold_core.model.versions import publish_version
 from meshfold_mesh.base.pending import raise_pending
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.producer_keys import run_key
@@ -50,7 +51,7 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_mesh.telemetry.recorder import Recorder
 from meshfold_native import Batch, format_level_of, restore, set_batch_origins, set_format_level
 
-__all__ = ("Appender", "AppendingToken", "check_append")
+__all__ = ("ApiGroup", "Appender", "AppendingToken", "check_append", "is_of_token")
 
 
 EVENTS_MAX: Final = 4096
@@ -63,6 +64,10 @@ PAUSE_S: Final = 5.0
 #: Seconds that a batch waits for the voters after the rules have changed, and until the next attempt.
 REJOIN_S: Final = 1.0
 RETRY_S: Final = 10.0
+
+
+#: Joins the producer group in which a node writes for tokens, and returns its id.
+type ApiGroup = Callable[[], Awaitable[bytes]]
 
 
 def check_append(route: Route[Any], count: int, producer: str | None, sequence: int | None) -> None:
@@ -212,6 +217,31 @@ class Appender:
         if events and producer is None:
             raise_pending(failure)
         raise failure
+
+    async def append_correction(
+        self,
+        route: Route[Any],
+        value: object,
+        envelope: dict[str, Any],
+        authorize: Callable[[ApiGroup], Awaitable[ProducerId]],
+        timeout_s: float,
+    ) -> Event[Any]:
+        """Store a value or `WITHDRAWN` under the producer id that a function returns. See `Corrector`."""
+        self._durable.log.secrecy.require(route)
+        try:
+            async with asyncio.timeout(timeout_s):
+                producer_id = await authorize((await self._writer(route)).join_group)
+                writer = await self._writer(route)
+                key = producer_id, route.address
+                records = [(value, cast("Envelope", envelope))]
+                events, batch = self._encode(route, records, producer_id, self._sequences.get(key, 1))
+                self._sequences[key] = batch.last_seq + 1
+                writer.add_row(writer.seal(batch, EntryHeader(0, producer_id), route.schema.id))
+                await self._wait_until_stored(writer)
+        except TimeoutError:
+            what = f"the broker has not stored the correction of {route.text} within {timeout_s:g} s"
+            raise TransportTimeout(what, subject=route.text, timeout_s=timeout_s) from None
+        return events[0]
 
     async def _group(self, route: Route[Any], version: str) -> bytes:
         """Return the producer group in which this node writes for tokens."""
@@ -395,7 +425,7 @@ class Appender:
             restore(graph, route, [], sequence)
             tap = graph.links.tap(route, capacity=EVENTS_MAX, own=True)
             try:
-                events.extend(graph.publish(route, value, **envelope) for value, envelope in records)
+                events.extend(publish_version(graph, route, value, envelope) for value, envelope in records)
             except EncodeError as error:
                 raise EncodeError(
                     f"event {len(events)}: {error.what}", fix=error.fix, **error.fields
@@ -427,6 +457,12 @@ def _is_retry(event: Event[Any], envelope: Envelope, stored: Event[Any] | None) 
 def _id_of(producer: str, group: bytes) -> ProducerId:
     digest = hashlib.sha256(b"MF1 producer\0" + producer.encode()).digest()
     return ProducerId(digest[:8], digest[8:16], group)
+
+
+def is_of_token(producer_id: ProducerId, token: str, producer: str | None) -> bool:
+    """Return whether a node has appended under an id for a token, with this `producer` or without any."""
+    own = ProducerId.named(f"append/{token}") if producer is None else _id_of(f"{token}/{producer}", b"")
+    return producer_id.seed == own.seed
 
 
 def _reused(route: Route[Any], sequence: int, *, is_compared: bool = True) -> Fenced:

@@ -41,6 +41,7 @@ from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.position import Position, parse_position
 from meshfold_core.model.route import Route, check_route
+from meshfold_core.model.versions import WITHDRAWN
 from meshfold_core.operators.ends import ConsumerArguments
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_mesh.base.reply import Reply
@@ -123,6 +124,7 @@ class Node:
     for results with `.result()`. `run` and `lifespan` also enter the node. A node can be entered only once.
 
     A node writes with `publish` and `publish_many`, and reads with `on`, `stream`, `latest` and `history`.
+    `replace` and `withdraw` correct stored readings.
     `pipe` derives events from events, and `serve` and `call` make remote calls. Lineage and health are
     available through `diagnostics`, administrative requests through `admin`, and the local graph through
     `bridge`.
@@ -322,15 +324,40 @@ class Node:
 
     # Publishing
 
+    @overload
     def publish[T](
         self,
         r: Route[T],
         value: T,
         *,
+        id: None = None,
         until: Level | None = None,
         timeout: Duration = "30s",
         **envelope: Unpack[Envelope],
-    ) -> Reply[Event[T]]:
+    ) -> Reply[Event[T]]: ...
+
+    @overload
+    def publish[T](
+        self,
+        r: Route[T],
+        value: T,
+        *,
+        id: str | int,
+        until: Level | None = None,
+        timeout: Duration = "30s",
+        **envelope: Unpack[Envelope],
+    ) -> Reply[Event[T] | None]: ...
+
+    def publish[T](
+        self,
+        r: Route[T],
+        value: T,
+        *,
+        id: str | int | None = None,
+        until: Level | None = None,
+        timeout: Duration = "30s",
+        **envelope: Unpack[Envelope],
+    ) -> Reply[Event[T]] | Reply[Event[T] | None]:
         """Publish a value to the mesh and return its event:
         `await node.publish(orders, order, key=order.id)`.
 
@@ -349,6 +376,10 @@ class Node:
         handler of a durable route publishes it, its parents are the events of that call. In any handler, and
         in the `with` block of a job, it inherits the taints, the labels and the correlation id of the input.
 
+        :param id: identifies the reading, together with its device, key and time, on a route with
+            `retention`. Another value replaces the reading. A repeat of any earlier value is dropped, and the
+            call returns None. Without `time`, another value is a new reading. The call always waits for the
+            disk, and calls without an `id` can overtake it
         :param until: the acknowledgement level to wait for on a durable route: `local`, `broker`, `processed`
             or `replicated`. See `Publisher.reached`.
             Passing it flushes the route without waiting for `linger`
@@ -357,10 +388,12 @@ class Node:
         :param envelope: `key`, `time` and the other options of `Graph.publish`
         :raises EncodeError: if the value does not match the schema. Nothing is published
         :raises WiringError: if the node is not connected, if the key or the time is invalid, or if `until` is
-            passed for a live route. Nothing is published
+            passed for a live route; with `id`, also in the cases of `replace`. Nothing is published
         :raises GrantRevoked: if the node was retired. Nothing is published
         :raises MeshfoldError: the same errors as `NodeBridge.share` and `Publisher.reached`
         """
+        if id is not None:
+            return self._routes.publish_reading(r, id, value, until, timeout, envelope)
         return self._routes.publish(r, value, until, timeout, envelope)
 
     @explain_keywords(
@@ -404,6 +437,66 @@ class Node:
         :raises MeshfoldError: the same errors as `publish`
         """
         return self._routes.publish_many(r, values, times, keys, until, timeout)
+
+    def replace[T = Any](
+        self, r: Route[T] | str, event: Event[Any] | str, value: T, *, timeout: Duration = "30s"
+    ) -> Reply[Event[T]]:
+        """Replace the value of a stored reading, and return the correction:
+        `await node.replace(kwh, event.id, 5.0)`.
+
+        The correction has the device, the key and the time of the reading, and also restores one that was
+        withdrawn. `history`, later pipelines and sinks follow it. The earlier versions stay readable with
+        `replaced=True`. Of several corrections, the one with the newest hybrid timestamp counts.
+
+        A node may correct its own readings, and those of the nodes that it replaces. For those of other
+        producers it needs a role with `corrects`, also in an open mesh. It has to reach the store, unless it
+        passes the `Event` of one of its own readings.
+
+        :param r: the route or its address, as for `history`. It may have placeholders
+        :param event: any version of the reading, or its id
+        :param timeout: how long to wait until the correction is stored. It is safe to repeat the call
+        :raises ConfigError: if the route has no such event
+        :raises EncodeError: if the value does not match the schema
+        :raises GrantDenied: if this node may not correct the reading
+        :raises WiringError: if the event is the result of a pipeline, if the route has no `retention` or
+            belongs to another site, or if the mesh is below format level 5
+        :raises MeshfoldError: the same errors as `history` and `publish`
+        """
+        given = r if isinstance(r, str) else check_route(r)
+        return self._routes.correct(partial(route_of, self, given), event, value, timeout)
+
+    def withdraw(
+        self,
+        r: Route[Any] | str,
+        event: Event[Any] | str | None = None,
+        *,
+        id: str | int | None = None,
+        time: Instant | None = None,
+        device: str | None = None,
+        key: str | UUID | None = None,
+        timeout: Duration = "30s",
+    ) -> Reply[Event[Any]]:
+        """Withdraw a stored reading, and return the withdrawal: `await node.withdraw(kwh, event.id)`, or
+        `await node.withdraw(kwh, id="r17", time=yesterday)`.
+
+        The reading is no longer part of the route's content, and a repeat of it is dropped. Only `replace`
+        restores its value. Otherwise, the rules are those of `replace`.
+
+        :param r, event, timeout: as for `replace`
+        :param id, time, device, key: instead of `event`, those with which the reading was published. The
+            route must then be a `Route` without placeholders. This works offline for the node's last 100,000
+            readings
+        :raises WiringError: if there is no reading with this `id`, or unless either `event` or `id` is passed
+        :raises MeshfoldError: the same errors as `replace`
+        """
+        given = r if isinstance(r, str) and id is None else check_route(cast("Route[Any]", r))
+        if event is None and id is not None and not isinstance(given, str):
+            envelope: Envelope = {"time": time, "device": device, "key": key}
+            return self._routes.publish_reading(given, id, WITHDRAWN, None, timeout, envelope)
+        if event is None or any(part is not None for part in (id, time, device, key)):
+            fix = "pass either an event id, or `id` with `time`, `device` and `key`"
+            raise WiringError("it is not clear which reading to withdraw", fix=fix, item="event")
+        return self._routes.correct(partial(route_of, self, given), event, WITHDRAWN, timeout)
 
     # Consuming
 
@@ -1003,7 +1096,8 @@ class Node:
         has the records that were rejected. A rejected record does not stop the source.
 
         The returned bridge is `ready` while the source is connected. Its `counters` count the readings that
-        were `published`, `repeated`, `refused` or `not_good`, and the `connections`, `failures` and `gaps`.
+        were `published`, `repeated`, `refused` or `not_good`, those that `corrected` another, and the
+        `connections`, `failures` and `gaps`.
 
         :param name: the name under which the offset is saved: up to 64 characters from `a-z 0-9 _ -`
         :param failover: run the source on only one of the nodes that declare it, namely the leader of the
@@ -1019,7 +1113,8 @@ class Node:
             None accepts all timestamps
         :param behind_max: reject readings whose timestamps are older than this, such as those of a device
             whose clock starts in 1970 or 2000. None accepts all timestamps since 1970
-        :param ids_max: how many reading ids to keep for deduplication
+        :param ids_max: how many readings with ids the node remembers for the route. It looks up older ones
+            in the store
         :param max_age: how old a reading with its own time is at most when the source returns it, unless it
             is catching up. It replaces the `max_age` of the route; see `route`
         :param setpoints: a write binding with `acknowledged=True`. Each request is written to the tag that

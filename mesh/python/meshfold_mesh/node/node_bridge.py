@@ -198,3 +198,18 @@ class NodeBridge:
         return self._routes.append(
             check_route(r), list(records), producer, sequence, principal, timeout, is_origin=is_origin
         )
+
+    # Internal API for the command line and the console, which the reference omits
+
+    def correct_for(
+        self, principal: TokenPrincipal, producer: str | None, r: Route[Any], event: str, value: object
+    ) -> Reply[Event[Any]]:
+        """Call `Node.replace`, or `Node.withdraw` for the value `WITHDRAWN`, if a token may do that.
+
+        :param producer: the one with which the token says that it has appended the reading
+        """
+
+        async def route_of() -> Route[Any]:
+            return r
+
+        return self._routes.correct(route_of, event, value, "30s", (principal, producer))

@@ -213,6 +213,7 @@ class NodeConsumers:
                 scope=session.handler_scope,
                 routes=session.store.routes,
                 share=self._routes.share,
+                reading_writer=lambda route: session.readings.writer(route),
                 write_servers=session.bridges.write_servers,
                 election=self._lifecycle.election,
                 voters=session.voter_client,

@@ -8,7 +8,7 @@ silently be at most once. Nor are the voters asked, so a node can publish before
 import asyncio
 import contextlib
 import threading
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,10 +21,12 @@ from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.arguments import check_choice
 from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
+from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.position import ParsedPosition, Position, parse_position
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route, check_route
+from meshfold_core.model.versions import WITHDRAWN
 from meshfold_mesh.base.pending import raise_pending
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import DeferredReply, Reply, iterate_in
@@ -39,6 +41,7 @@ from meshfold_mesh.telemetry.app_spans import in_active_trace
 if TYPE_CHECKING:
     from meshfold_mesh.durable.subscriptions.follower import StreamBatch
     from meshfold_mesh.durable.writing.attribution import RouteAttribution
+    from meshfold_mesh.durable.writing.outgoing import DurablePublisher
     from meshfold_mesh.node.tokens.principal import TokenPrincipal
 
 __all__ = ("NodeRoutes",)
@@ -144,6 +147,67 @@ class NodeRoutes:
             return published
 
         return self._lifecycle.reply(finish())
+
+    def publish_reading(
+        self,
+        r: Route[Any],
+        own_id: object,
+        value: object,
+        until: Level | None,
+        timeout: Duration,
+        given: Envelope,
+    ) -> Reply[Any]:
+        """See `Node.publish` with an `id`, and `Node.withdraw` for the value `WITHDRAWN`."""
+        from meshfold_mesh.node.corrector import require_corrections
+        from meshfold_mesh.node.node_readings import reading_id
+
+        session = self._lifecycle.running()
+        require_corrections(session.me, check_route(r))
+        timeout_s = to_seconds(timeout, "timeout")
+        if not given.get("parents"):
+            given = in_active_trace(session.diagnostics.recorder, given)
+        envelope: dict[str, Any] = dict(with_current_inputs(given))
+        reading = reading_id(r, own_id, value, envelope)
+        share = self._durable_share(session, r, until)
+
+        async def publish() -> Event[Any] | None:
+            event = await session.readings.publish(share, reading, value, envelope, timeout_s)
+            await share.reached(until or _default_level(session), timeout_s)
+            return event
+
+        return self._lifecycle.reply(publish())
+
+    def correct(
+        self,
+        route_of: Callable[[], Awaitable[Route[Any]]],
+        event: Event[Any] | str,
+        value: object,
+        timeout: Duration,
+        client: tuple[TokenPrincipal, str | None] | None = None,
+    ) -> Reply[Event[Any]]:
+        """See `Node.replace`, and `Node.withdraw` for the value `WITHDRAWN`."""
+        from meshfold_mesh.node.corrector import require_corrections
+
+        session = self._lifecycle.running()
+        session.trust.require_member()
+        timeout_s = to_seconds(timeout, "timeout")
+        if not isinstance(event, Event):
+            parse_event_id(str(event))
+
+        async def correct() -> Event[Any]:
+            require_corrections(session.me, route := await route_of())
+            if value is not WITHDRAWN:
+                route.encode_value(value)
+            share_of = partial(self._durable_share, session, until=None)
+            return await session.readings.correct(route, event, value, share_of, timeout_s, client)
+
+        return self._lifecycle.reply(correct())
+
+    def _durable_share(self, session: Session, r: Route[Any], until: Level | None) -> DurablePublisher:
+        self._publisher_of(session, r, until)
+        share = session.store.shared(r.address)
+        assert share is not None
+        return share
 
     def publish_many(
         self,

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.delivery.handler_spec import HandlerSpec
     from meshfold_mesh.durable.options import ReadOptions
     from meshfold_mesh.node.appender import Appender
+    from meshfold_mesh.node.node_readings import NodeReadings
     from meshfold_mesh.node.processing.calls import Calls
     from meshfold_mesh.node.tokens.authenticator import Authenticator
     from meshfold_mesh.sites.parts import LinkParts
@@ -268,6 +269,17 @@ class Session:
 
         scope = self._stages.work.child("append")
         return Appender(self.me, self.store.routes, self.voter_client, self.diagnostics.recorder, scope)
+
+    @cached_property
+    def readings(self) -> NodeReadings:
+        """The writers of readings with ids, and of corrections."""
+        from meshfold_mesh.node.corrector import Corrector
+        from meshfold_mesh.node.node_readings import NodeReadings
+
+        routes = self.store.routes
+        withdrawals = self.diagnostics.refusals.withdrawals
+        corrector = Corrector(self.me, routes, lambda: self.appender, self.voter_client, withdrawals)
+        return NodeReadings(self.me, routes, corrector)
 
     @cached_property
     def authenticator(self) -> Authenticator:

@@ -6,6 +6,7 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_core.model.registry import Action
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_mesh.protocol.access import Access, OnConsumer, OnRoutes, UsesStore, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 from meshfold_mesh.protocol.cut_off import CutOff
@@ -13,17 +14,22 @@ from meshfold_mesh.protocol.paging import RouteName
 from meshfold_mesh.protocol.store import StreamOffset
 
 __all__ = (
+    "CORRECTORS",
     "DURABLE_GROUPS",
+    "DURABLE_JOIN_CORRECTORS",
     "DURABLE_JOIN_GROUP",
     "GROUPS_MAX",
     "GroupsQuery",
+    "JoinCorrectors",
     "JoinGroup",
+    "JoinedCorrectors",
     "JoinedGroup",
     "WriterGroups",
     "consumer_group",
     "consumer_group_name",
     "group_id",
     "group_name",
+    "successors_of",
 )
 
 #: The groups of one writer on one route, including those that it has left.
@@ -53,6 +59,29 @@ def consumer_group_name(consumer: str) -> bytes:
 def consumer_group(fingerprint: str, consumer: str) -> bytes:
     """Return the id of that group in a mesh."""
     return group_id(fingerprint, consumer_group_name(consumer))
+
+
+#: The name of the group of the nodes that have `corrects` for a route.
+CORRECTORS: Final = group_name("correctors")
+
+
+def successors_of(producer: bytes) -> bytes:
+    """Return the name of the group of the nodes that replace a node, or are replicas of the same member."""
+    return group_name(f"successors of {producer.hex()}")
+
+
+class JoinCorrectors(ChangeRequest, frozen=True):
+    """The query `durable_join_correctors`: the sender is going to correct events that are not its own."""
+
+    route: RouteName
+    #: their producer; None for any
+    producer: _Tag | None = None
+
+
+class JoinedCorrectors(Record, frozen=True):
+    """The id of the group in which it may do that, or None if it may not."""
+
+    group: _Tag | None
 
 
 class JoinGroup(ChangeRequest, frozen=True):
@@ -94,6 +123,21 @@ DURABLE_JOIN_GROUP: Final = Call(
     repeatable=True,
     changes_mesh=True,
     access=Access(OnRoutes(Action.OWN, "route"), When("consumer", OnConsumer("consumer"))),
+)
+DURABLE_JOIN_CORRECTORS: Final = Call(
+    "durable_join_correctors",
+    JoinCorrectors,
+    JoinedCorrectors,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+    request_since=CORRECTIONS_LEVEL,
+    response_since=CORRECTIONS_LEVEL,
+    access=Access(
+        OnRoutes(Action.OWN, "route"),
+        scope="Only with `corrects`, or for a predecessor or a replica of the sender",
+    ),
 )
 DURABLE_GROUPS: Final = Call(
     "durable_groups",

@@ -14,7 +14,8 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from meshfold_core.record_codec import FIRST_LEVEL
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
+from meshfold_core.record_codec import FIRST_LEVEL, EarlierShape
 from meshfold_mesh.protocol.access import Access, Either, HoldsAnyGrant, Voter
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
@@ -188,9 +189,7 @@ class VoterReport(Record, frozen=True):
     health: MeshHealth | None = None
 
 
-class Report(Record, frozen=True, kw_only=True):
-    """The status of one node. Fields that end in `_ms` are Unix times, except `delay_ms`."""
-
+class _ReportOfLevel4(Record, frozen=True, kw_only=True):
     name: Name
     #: in hex
     id: Name
@@ -272,6 +271,14 @@ class Report(Record, frozen=True, kw_only=True):
     rows: Rows = msgspec.field(default_factory=Rows)
 
 
+class Report(_ReportOfLevel4, frozen=True, kw_only=True):
+    """The status of one node. Fields that end in `_ms` are Unix times, except `delay_ms`."""
+
+    #: the withdrawals of readings that it has published or read since its start, by their authors. Only
+    #: administrators get those of other nodes
+    withdrawals: Counts = {}
+
+
 def truncated_report(report: Report) -> Report:
     """Return a report within the limits of a response, with a warning for each list that was truncated."""
     tasks = sorted(
@@ -323,6 +330,8 @@ REPORT: Final = Call(
     repeatable=True,
     changes_mesh=False,
     work=1000,
+    response_since=CORRECTIONS_LEVEL,
+    earlier_responses=[EarlierShape(FIRST_LEVEL, _ReportOfLevel4)],
     access=Access(
         Either(Voter(), HoldsAnyGrant("query this mesh")),
         scope="Unless the sender is a voter, the response has only what it may read",

@@ -9,6 +9,7 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Recor
 
 __all__ = (
     "NAME_PATTERN",
+    "PARTY_PREFIX",
     "TOKEN_CREATE",
     "TOKEN_LIST",
     "TOKEN_REVOKE",
@@ -23,6 +24,8 @@ __all__ = (
 )
 
 NAME_PATTERN: Final = r"\A[a-z0-9][a-z0-9-]{0,31}\Z"
+#: Precedes the name of a token as a party. The name of a node cannot begin with this.
+PARTY_PREFIX: Final = "token:"
 
 
 class TokenInfo(Record, frozen=True):

@@ -5,6 +5,7 @@ its own name.
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
@@ -18,6 +19,7 @@ __all__ = ("CHECKED_VERBS", "Finding", "check_can", "check_cannot", "may_be_one_
 #: The verbs as they are spelled in checks.
 CHECKED_VERBS: Final[dict[str, Verb]] = {
     "publish": "publishes",
+    "correct": "corrects",
     "declare": "declares",
     "read": "reads",
     "call": "calls",
@@ -29,6 +31,7 @@ CHECKED_VERBS: Final[dict[str, Verb]] = {
 #: Any one of these actions satisfies the verb.
 _ENOUGH: Final[dict[Verb, Action]] = {
     "publishes": Action.OWN,
+    "corrects": Action.OWN,
     "declares": Action.DECLARE,
     "reads": Action.PAYLOAD_OPEN,
     "calls": Action.WRITE_REQUEST,
@@ -79,7 +82,7 @@ def check_can(rules: MeshRules, role: Role, permission: Permission) -> Iterator[
         ends_ms = [
             other.until_ms
             for other in (role, *rules.roles_of(node))
-            for capability in other.capabilities(node)
+            for capability in _narrowed(other, permission.verb).capabilities(node)
             if capability.actions & _ENOUGH[permission.verb] and pattern_covers(capability.pattern, wanted)
         ]
         if not ends_ms:
@@ -105,7 +108,7 @@ def check_cannot(rules: MeshRules, role: Role, permission: Permission) -> Iterat
                 yield Finding(
                     f"{name} has `admin` from the role {other.name}, and can give itself any permission"
                 )
-            for phrase, capability in _held(other, node):
+            for phrase, capability in _held(_narrowed(other, permission.verb), node):
                 pattern = capability.pattern if _ANY in refused else capability.pattern.replace(_ANY, "*")
                 common = pattern_overlap(pattern, refused)
                 if common is None or not capability.actions & _ENOUGH[permission.verb]:
@@ -115,6 +118,13 @@ def check_cannot(rules: MeshRules, role: Role, permission: Permission) -> Iterat
                 fails = not crosses or owner == "*" or any(fnmatchcase(owner, given) for given in names)
                 including = "" if common == pattern else f", which includes {spell(common)}"
                 yield Finding(f"{name} has `{phrase}` from the role {other.name}{including}", fails)
+
+
+def _narrowed(role: Role, verb: Verb) -> Role:
+    """Return a role without the permissions that have the capabilities of a verb, but not its effect."""
+    if verb != "corrects":
+        return role
+    return replace(role, permissions=tuple(own for own in role.permissions if own.verb == verb))
 
 
 def _held(role: Role, node: str) -> Iterator[tuple[str, Capability]]:

@@ -31,7 +31,7 @@ __all__ = (
     "spell",
 )
 
-Verb = Literal["publishes", "declares", "reads", "calls", "serves", "runs", "consumes", "leads"]
+Verb = Literal["publishes", "corrects", "declares", "reads", "calls", "serves", "runs", "consumes", "leads"]
 VERBS: Final[tuple[Verb, ...]] = get_args(Verb)
 #: The placeholder for the node's name.
 SELF: Final = "{self}"
@@ -57,6 +57,8 @@ _APP_KEYS: Final = ".control.log.state"
 _OWNING: Final = Action.OWN | READING
 _ON_ROUTES: Final[dict[Verb, tuple[tuple[Action, str], ...]]] = {
     "publishes": ((_OWNING, EVENTS),),
+    # A correction is an event of the route. Only the rules say who may correct those of others.
+    "corrects": ((_OWNING, EVENTS),),
     "declares": tuple((Action.DECLARE, start) for start in (EVENTS, REQUESTS, SHADOWS, CALLS)),
     "reads": ((READING, EVENTS), (READING, SHADOWS)),
     "calls": ((Action.WRITE_REQUEST, REQUESTS), (Action.WRITE_REQUEST, CALLS)),

@@ -148,6 +148,9 @@ def _permissions(target: str, names: list[str]) -> tuple[Capability, ...]:
     from meshfold_mesh.rules.verbs import VERBS, capabilities_of
     from meshfold_security import Capability
 
+    if names == ["corrects"]:
+        fix = f'add `corrects = ["{target}"]` to a role in rules.toml, which can have an `until`'
+        raise ConfigError("only the rules can give the permission `corrects`", fix=fix, item="corrects")
     for verb in VERBS:
         if names == [verb]:
             return capabilities_of(verb, target)

@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import sys
 import textwrap
+from collections import Counter
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
@@ -67,6 +68,8 @@ class Status(Record, frozen=True, kw_only=True):
     offline: tuple[str, ...] = ()
     #: the revision that each of them has last reported
     offline_revisions: dict[str, int] = field(default_factory=dict[str, int])
+    #: the readings that each producer has withdrawn, as far as the running nodes have seen that
+    withdrawals: dict[str, int] = field(default_factory=dict[str, int])
 
 
 @on_mesh
@@ -160,6 +163,9 @@ async def status_of(node: Node) -> Status:
     lines |= {name: _line_of(own.name, own.id, own, own.rejected) for name, own in reports.items()}
     problems = await mesh_problems(node, responses, healthy=healthy)
     groups = groups_of(reports, inspector.voters)
+    withdrawals = Counter[str]()
+    for report in reports.values():
+        withdrawals |= Counter(report.withdrawals)
     return Status(
         mesh=node.admin.context.mesh,
         nodes=[lines[name] for name in sorted(lines)],
@@ -171,6 +177,7 @@ async def status_of(node: Node) -> Status:
         silent=responses.silent,
         offline=responses.offline,
         offline_revisions=await _revisions_of(node, responses.offline),
+        withdrawals=dict(withdrawals.most_common()),
     )
 
 
@@ -217,6 +224,7 @@ def _lines(state: Status) -> list[str]:
     offline = [
         f"{name} (revision {revisions[name]})" if name in revisions else name for name in state.offline
     ]
+    withdrawals = [f"{count} by {name}" for name, count in state.withdrawals.items()]
     return [
         f"mesh {state.mesh}",
         *(
@@ -228,6 +236,7 @@ def _lines(state: Status) -> list[str]:
             for node in state.nodes
         ),
         *([f"offline, as their roles allow: {', '.join(offline)}"] if offline else []),
+        *([f"withdrawals of readings: {', '.join(withdrawals)}"] if withdrawals else []),
         *(_group(group, answering) for group in state.groups),
         *problem_lines(state.problems, state.warnings, state.findings),
         *no_response_lines(state.silent),

@@ -17,6 +17,7 @@ from meshfold_ops.cli.missing_responses import exit_code, no_response_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.trace import show_spans
 from meshfold_ops.lookup.event_line import RETENTION_HINT, event_line
+from meshfold_ops.lookup.event_versions import EventVersion, find_versions, version_lines
 from meshfold_ops.lookup.result_flaws import Flaws, find_flaws
 from meshfold_ops.lookup.result_marks import Mark, find_marks
 
@@ -98,6 +99,7 @@ def why(
     in the memory of running nodes.
 
     It marks each event that is provisional or tainted, or that a later update or a rewind has replaced.
+    For a corrected event, it lists all versions, and who has made each.
     For a result that is tainted STATE_PARTIAL, it also names the gaps in its input.
     For the result of a window, it names the late events, and the periods that were not measured.
     For a pipeline with a lookup, it names the keys for which a table had no row.
@@ -130,7 +132,7 @@ def why(
             )
         lineage, marks = call.run(lambda node: _search(node, route, trace, correlation, limit))
         _show_search(call, lineage, marks, expand=expand)
-    tree, marks, flaws = call.run(lambda node: _explain(node, event, offset))
+    tree, marks, flaws, versions = call.run(lambda node: _explain(node, event, offset))
     silent = sorted(silent_in(tree))
     exported = None
     if settings is not None and tree.known:
@@ -145,10 +147,11 @@ def why(
         link = [f"trace, if it was sampled (otherwise, use --export): {url}"] if url else []
     call.emit(
         msgspec.to_builtins(tree)
-        | {"trace_url": url, "exported_trace": exported, "marks": marks}
+        | {"trace_url": url, "exported_trace": exported, "marks": marks, "versions": versions}
         | flaws.document(),
         lambda _: [
             *cause_lines(tree, expand=expand, marks=marks),
+            *version_lines(versions),
             *flaws.lines(None if expand else SAME_MAX),
             *_next_page(tree, offset),
             *_retention_hint(tree),
@@ -159,9 +162,11 @@ def why(
     raise typer.Exit(exit_code(silent, holds=tree.known))
 
 
-async def _explain(node: Node, event: str, offset: int) -> tuple[Cause, dict[str, list[Mark]], Flaws]:
+async def _explain(
+    node: Node, event: str, offset: int
+) -> tuple[Cause, dict[str, list[Mark]], Flaws, list[EventVersion]]:
     tree = await node.diagnostics.why(event, offset=offset)
-    return tree, await find_marks(node, [tree]), await find_flaws(node, tree)
+    return tree, await find_marks(node, [tree]), await find_flaws(node, tree), await find_versions(node, tree)
 
 
 async def _search(

@@ -7,7 +7,7 @@ from typing import Any, Final, Literal, get_args, get_type_hints
 
 from meshfold_connectors.api.context import RequestContext
 from meshfold_connectors.api.declarations import ALL_NODES_WORK, VOTER_WORK
-from meshfold_connectors.api.operations import call, consume, follow, publish, read, routes, why
+from meshfold_connectors.api.operations import call, consume, correct, follow, publish, read, routes, why
 
 __all__ = ("OPERATIONS", "Operation")
 
@@ -45,6 +45,8 @@ OPERATIONS: Final = (
     Operation("PUT", _ROUTE, routes.declare_route, 20 * VOTER_WORK),
     Operation("POST", f"{_ROUTE}/events", publish.publish),
     Operation("GET", f"{_ROUTE}/events", read.history, 5 * VOTER_WORK, weight=8),
+    Operation("POST", _ROUTE + "/events/{id}/replace", correct.replace, 10 * VOTER_WORK, weight=8),
+    Operation("POST", _ROUTE + "/events/{id}/withdraw", correct.withdraw, 10 * VOTER_WORK, weight=8),
     Operation("GET", f"{_ROUTE}/latest", read.latest, 5 * VOTER_WORK, weight=8),
     Operation("GET", f"{_ROUTE}/follow", follow.follow, 2 * VOTER_WORK),
     Operation("POST", f"{_CONSUMER}/fetch", consume.fetch, 50),

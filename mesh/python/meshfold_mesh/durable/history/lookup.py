@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
-from meshfold_mesh.base.producer_keys import RunKey, run_key
-from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.base.producer_keys import RunKey, SeedKey, run_key
+from meshfold_mesh.delivery.batch import NO_SEED, Batch
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import ReaderOffset
@@ -28,15 +28,19 @@ class StoredEvent(NamedTuple):
     has_value: bool
     #: whether the writer has copied it from another producer into a snapshot, so that nothing proves its id
     is_copy: bool = False
+    #: see `Batch.seed`
+    seed: SeedKey = NO_SEED
 
 
 class EventLookup:
     """One lookup.
 
     :param ids: valid ids of events of the scanner's route
+    :param payloads: False reads only their metadata
     """
 
-    def __init__(self, scanner: Scanner, ids: Collection[str]) -> None:
+    def __init__(self, scanner: Scanner, ids: Collection[str], *, payloads: bool = True) -> None:
+        self._payloads = payloads
         self._scanner = scanner
         #: the ids that have not been found, by run and by sequence number
         self._wanted: dict[RunKey, dict[int, str]] = {}
@@ -76,7 +80,7 @@ class EventLookup:
         self._has_expired = state.has_expired_events
         await index.load(scanner.on_progress)
         blocks = [block for block in index.blocks if self._has_wanted(block)]
-        settings = ReaderSettings(on_unreadable=self._record_unreadable)
+        settings = ReaderSettings(payloads=self._payloads, on_unreadable=self._record_unreadable)
         for plan in (index.plan(blocks, unindexed=False), index.plan([])):
             async with scanner.read(index, plan, ReaderOffset(), settings) as batches:
                 async for batch in batches:
@@ -110,7 +114,7 @@ class EventLookup:
                     # A snapshot of another site can have the event under another id.
                     if wanted.get(event.seq) == event.id:
                         del wanted[event.seq]
-                        take(StoredEvent(event, batch.sender, has_value, is_copy))
+                        take(StoredEvent(event, batch.sender, has_value, is_copy, batch.seed))
 
     def _record_stored(self, run: RunKey, seq: int) -> None:
         if run in self._wanted:

@@ -111,6 +111,7 @@ class BrokerBatches:
             offset,
             reject,
             settings,
+            fingerprint=opener.fingerprint,
             own_tag=opener.tag if reads_outboxes else b"",
             predecessors=opener.predecessors if reads_outboxes else None,
             missing=self.missing,
@@ -487,7 +488,14 @@ class BrokerBatches:
             if group := group_in(whole.meta):
                 whole = checked_batch(whole, self._sites.groups(crossing).get(group))
             description = crossing.voucher.description
-            batch = self.deduplicator.add(frame.entry, route, whole, description, home=crossing.home)
+            batch = self.deduplicator.add(
+                frame.entry,
+                route,
+                whole,
+                description,
+                home=crossing.home,
+                home_fingerprint=crossing.voucher.fingerprint,
+            )
             if batch is not None and self.progress:
                 batch = self._sites.with_offline_max(batch)
             return self._explained(batch and self._sites.for_mirror(batch, crossing))

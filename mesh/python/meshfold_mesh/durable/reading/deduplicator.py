@@ -34,6 +34,7 @@ from meshfold_mesh.durable.entry import (
 )
 from meshfold_mesh.durable.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.durable.reading.absent_writers import AbsentWriters
+from meshfold_mesh.durable.reading.correction_authors import has_forbidden_correction
 from meshfold_mesh.durable.reading.gap_detector import GapDetector
 from meshfold_mesh.durable.reading.home_position import HomeEntry, HomePosition
 from meshfold_mesh.durable.reading.last_events import report_of_statement
@@ -64,6 +65,7 @@ class Deduplicator:
     """Tracks what one reader has received from the stream.
 
     :param reject: counts a rejection by reason and route
+    :param fingerprint: that of this mesh
     :param own_tag: the tag of this node, if its outboxes are read
     :param predecessors: the nodes that it replaces, in the same case
     :param missing: knows what the voters have said about the routes
@@ -76,6 +78,7 @@ class Deduplicator:
         reject: Callable[[str, str], object],
         settings: ReaderSettings,
         *,
+        fingerprint: str = "",
         own_tag: bytes = b"",
         predecessors: Predecessors | None = None,
         missing: MissingEvents | None = None,
@@ -85,6 +88,7 @@ class Deduplicator:
         self.offset = offset
         offset.track_changes()
         self._reject = reject
+        self._fingerprint = fingerprint
         self.settings = settings
         self.own_tag = own_tag
         self._missing = missing
@@ -216,13 +220,15 @@ class Deduplicator:
         description: bytes,
         *,
         home: HomeEntry | None = None,
+        home_fingerprint: str = "",
     ) -> Batch | None:
-        """Add a batch to the offset, and return it unless it was there.
+        """Add a batch to the offset, and return it unless it was there, or has a forbidden correction.
 
         The caller has checked that its signer may use its producer group.
 
         :param description: of its schema, if that is known without the frame
         :param home: its entry at another site
+        :param home_fingerprint: that of the mesh at that site
         """
         header = opened.header
         sender = opened.header.sender_tag
@@ -255,6 +261,9 @@ class Deduplicator:
         has_overtaken = home is not None and home.has_overtaken
         if header.schema_id == PROGRESS_SCHEMA:
             return self._add_report(batch, opened, envelope, has_overtaken=has_overtaken)
+        if has_forbidden_correction(batch, home_fingerprint or self._fingerprint):
+            self._reject("role", route.text)
+            return None
         if producer_id is not None:
             times = self.offset.touch(source_key(route.addr.tag, run_key(TIMES, sender)))
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)

@@ -65,6 +65,7 @@ class StoredFrameOpener:
         #: The tag of this node.
         self.tag = me.identity.tag
         self.predecessors = me.predecessors
+        self.fingerprint = me.mesh_fingerprint
         self._trust = trust
         self._sealing = sealing
         self._policy_sync = policy_sync

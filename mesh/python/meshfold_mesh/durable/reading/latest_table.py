@@ -184,7 +184,7 @@ class LatestTable:
     def __init__(self, offset: ReaderOffset, key: str | None = None) -> None:
         self._offset = offset
         self._key = key
-        self._keys: dict[str | None, tuple[_Frame, _Event] | LatestValue] = {}
+        self._keys: dict[str | None, tuple[_Frame, _Event, LatestValue | None]] = {}
         self._parts: dict[bytes, set[int]] = {}
         #: the highest fencing token
         self.token = 0
@@ -195,7 +195,7 @@ class LatestTable:
     def __iter__(self) -> Iterator[LatestValue]:
         """Yield the values in the order of publication."""
         ordered = sorted(self._keys.values(), key=lambda value: (value[0].batch.hlc, value[1][1]))
-        return (LatestValue(*value) for value in ordered)
+        return map(LatestValue._make, ordered)
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -282,7 +282,9 @@ class LatestTable:
         is_newest = frame.batch.hlc > self._hlc and task_token >= self._task_token and not batch.findings.late
         if is_newest and set(map(itemgetter(4), events)) == {None}:
             # The usual case needs no loop in Python.
-            self._keys.update(zip(map(itemgetter(0), events), zip(repeat(frame), events), strict=True))
+            self._keys.update(
+                zip(map(itemgetter(0), events), zip(repeat(frame), events, repeat(None)), strict=True)
+            )
             self._hlc = frame.batch.hlc
             self._task_token = task_token
             return None

@@ -204,6 +204,11 @@ class Reporter:
             exceptions=diagnostics.exceptions.count,
             denials=diagnostics.refusals.denials,
             rejected=dict(diagnostics.refusals.rejected),
+            withdrawals={
+                author: count
+                for author, count in diagnostics.refusals.withdrawals.counts().items()
+                if sees_grants or author == me.name
+            },
             transport=dict(connection.transport.counters()),
             spans=diagnostics.recorder.counters(),
             shared=sum(

@@ -21,10 +21,10 @@ from meshfold_mesh.base.reply import is_running_loop
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.grace import SAVES
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.node.tokens.principal import PARTY_PREFIX, TokenPrincipal
+from meshfold_mesh.node.tokens.principal import TokenPrincipal
 from meshfold_mesh.node.tokens.token_copy import TokenCopy
 from meshfold_mesh.protocol.subjects import GROUP
-from meshfold_mesh.protocol.tokens import TOKEN_TABLE, TokenRole, TokenTableQuery
+from meshfold_mesh.protocol.tokens import PARTY_PREFIX, TOKEN_TABLE, TokenRole, TokenTableQuery
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import PolicyTracker
 

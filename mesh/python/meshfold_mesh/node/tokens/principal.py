@@ -1,19 +1,17 @@
 """`TokenPrincipal`: an authenticated client, with the permissions of its role."""
 
 from collections.abc import Callable
-from typing import Final, Literal, cast
+from typing import Literal, cast
 
 from meshfold_core.errors import GrantDenied
-from meshfold_mesh.protocol.tokens import TokenRole
+from meshfold_mesh.protocol.tokens import PARTY_PREFIX, TokenRole
 from meshfold_mesh.rules.roles import Permission
 from meshfold_mesh.rules.verbs import Verb, capabilities_of
 from meshfold_security.capability import pattern_covers
 
-__all__ = ("PARTY_PREFIX", "ClientVerb", "TokenPrincipal")
+__all__ = ("ClientVerb", "TokenPrincipal")
 
-#: The name of a node cannot begin with this.
-PARTY_PREFIX: Final = "token:"
-ClientVerb = Literal["publishes", "declares", "reads", "calls", "runs", "consumes"]
+ClientVerb = Literal["publishes", "corrects", "declares", "reads", "calls", "runs", "consumes"]
 
 
 class TokenPrincipal:

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError, VersionConflict
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.enrolment.local_enrolment import is_operator
@@ -159,6 +160,13 @@ class RuleHandlers:
     async def _plan(self, sender: Identity, rules: MeshRules, files: dict[str, str]) -> RulesPlan:
         current = self._rules.revision
         files_by_role(rules, files, current.revision)
+        verbs = {permission.verb for role in rules.roles for permission in role.permissions}
+        if "corrects" in verbs and self._policy_store.record.format_level < CORRECTIONS_LEVEL:
+            raise ConfigError(
+                f"`corrects` needs format level {CORRECTIONS_LEVEL}, because earlier releases cannot read it",
+                fix="upgrade all nodes, then raise the level with `meshfold upgrade finish`",
+                item="corrects",
+            )
         differences = await self._rule_grants.differences(rules)
         now_ms = self._clock.now_ms()
         listed = await list_grants(lambda _, query: self._grants.listing(sender, query))

@@ -34,6 +34,7 @@ __all__ = (
     "UNAPPROVED",
     "MemberRegistry",
     "members_with",
+    "tags_of_member",
 )
 
 PREFIX: Final = "member/"
@@ -63,6 +64,13 @@ _REMOVED: Final = "removed-member/"
 #: The members by their names. A replica is found by the name of its member.
 _BY_NAME: Final = Index(PREFIX, lambda _, raw: [member_of(Identity.parse(raw).name)])
 _REMOVED_BY_TAG: Final = Index(_REMOVED, lambda key, _: [key.rpartition("/")[2]])
+
+
+def tags_of_member(log: RaftLog, name: str) -> set[bytes]:
+    """Return the tags of the current and former members with the name of a node, and of their replicas."""
+    member = member_of(name)
+    keys = [*log.state.find(_BY_NAME, member), *log.state.snapshot(f"{_REMOVED}{member}/")]
+    return {bytes.fromhex(key.rpartition("/")[2]) for key in keys}
 
 
 def members_with(log: RaftLog, keys: Iterable[bytes]) -> list[Identity]:

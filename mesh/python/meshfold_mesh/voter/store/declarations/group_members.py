@@ -18,21 +18,27 @@ from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.consumer_names import allow_running
 from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.producer_groups import (
+    CORRECTORS,
     DURABLE_GROUPS,
+    DURABLE_JOIN_CORRECTORS,
     DURABLE_JOIN_GROUP,
     GROUPS_MAX,
     GroupsQuery,
+    JoinCorrectors,
+    JoinedCorrectors,
     JoinedGroup,
     JoinGroup,
     WriterGroups,
     consumer_group_name,
     group_id,
     group_name,
+    successors_of,
 )
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
+from meshfold_mesh.voter.state.member_registry import tags_of_member
 from meshfold_mesh.voter.state.rules_log import RULES_KEY
 from meshfold_mesh.voter.store.catalog.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.catalog.store_catalog import (
@@ -72,6 +78,7 @@ class GroupMembers:
         self._fingerprint = fingerprint
         self._clock = clock
         self._book = book
+        self._log = log
         self._catalog = catalog
         self._streams = streams
         self._quotas = quotas
@@ -80,6 +87,7 @@ class GroupMembers:
         self.due = asyncio.Event()
         log.state.observe(RULES_KEY, lambda *_: self.due.set())
         handlers.serve(DURABLE_JOIN_GROUP, self._join)
+        handlers.serve(DURABLE_JOIN_CORRECTORS, self._join_correctors)
         handlers.serve(DURABLE_GROUPS, self._groups)
 
     def start(self, scope: Scope) -> None:
@@ -95,25 +103,52 @@ class GroupMembers:
                 if query.consumer
                 else self._api_group(sender.name, address)
             )
-            joined = JoinedGroup(group_id(self._fingerprint, group))
-            if self._catalog.writer(address.text, sender.tag) is None:
-                # It joins again when it declares the route.
-                return joined
-            known = self._catalog.groups(address.text, sender.tag)
-            others = [
-                membership for membership in (known.memberships if known else ()) if membership.group != group
-            ]
-            if len(others) >= GROUPS_MAX:
-                raise TooLarge(
-                    f"{sender.name} has already written {address.short} for {GROUPS_MAX} consumers",
-                    fix="use another route",
-                    item=address.short,
-                )
-            record = GroupsRecord(sender.name, sorted([*others, GroupMembership(group, query.consumer)]))
-            key = f"groups/{address.text}/{sender.tag.hex()}"
-            with self._quotas.reserved((key, GROUPS_RECORD.encode(record))):
-                await self._catalog.put_groups(address.text, sender.tag, record)
-        return joined
+            await self._add(sender, address, GroupMembership(group, query.consumer))
+        return JoinedGroup(group_id(self._fingerprint, group))
+
+    async def _join_correctors(self, sender: Identity, query: JoinCorrectors) -> JoinedCorrectors:
+        address = Address.parse(query.route)
+        async with self._changing:
+            await self._catalog.lead()
+            permitted = self._correcting_groups(sender.name, address)
+            successors = None if query.producer is None else successors_of(query.producer)
+            for group in (successors, CORRECTORS):
+                if group is not None and group in permitted:
+                    await self._add(sender, address, GroupMembership(group, ""))
+                    return JoinedCorrectors(group_id(self._fingerprint, group))
+        return JoinedCorrectors(None)
+
+    async def _add(self, sender: Identity, address: Address, joined: GroupMembership) -> None:
+        if self._catalog.writer(address.text, sender.tag) is None:
+            # It joins again when it declares the route.
+            return
+        known = self._catalog.groups(address.text, sender.tag)
+        memberships = known.memberships if known else []
+        if joined in memberships:
+            return
+        others = [membership for membership in memberships if membership.group != joined.group]
+        if len(others) >= GROUPS_MAX:
+            raise TooLarge(
+                f"{sender.name} has already written {address.short} for {GROUPS_MAX} consumers",
+                fix="use another route",
+                item=address.short,
+            )
+        record = GroupsRecord(sender.name, sorted([*others, joined]))
+        key = f"groups/{address.text}/{sender.tag.hex()}"
+        with self._quotas.reserved((key, GROUPS_RECORD.encode(record))):
+            await self._catalog.put_groups(address.text, sender.tag, record)
+
+    def _correcting_groups(self, node: str, address: Address) -> set[bytes]:
+        """Return the names of the groups in which a node may correct the events of others."""
+        groups = set(map(successors_of, tags_of_member(self._log, node)))
+        if any(
+            matches(permission.capabilities(member_of(node))[0].pattern, address)
+            for role in self._catalog.rules.current.roles_at(node, self._clock.now_ms())
+            for permission in role.permissions
+            if permission.verb == "corrects"
+        ):
+            groups.add(CORRECTORS)
+        return groups
 
     def _api_group(self, node: str, address: Address) -> bytes:
         """Return the name of the group of the nodes to which the same roles give a route."""
@@ -169,7 +204,9 @@ class GroupMembers:
     def _lost(self, address: Address, tag: bytes, record: GroupsRecord) -> list[GroupMembership]:
         def is_permitted(membership: GroupMembership) -> bool:
             if not membership.consumer:
-                return membership.group == self._api_group(record.node, address)
+                return membership.group == self._api_group(
+                    record.node, address
+                ) or membership.group in self._correcting_groups(record.node, address)
             return self._catalog.rules.lets_run(record.node, membership.consumer) or self._has_grant(
                 address, tag, membership
             )
