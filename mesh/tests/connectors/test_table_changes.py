@@ -118,14 +118,29 @@ async def test_a_key_follows_its_rows_from_the_earliest_one_on(simulated_mesh):
     await table.becomes(mesh, ("a", 3, later * DAY), ("a", 2, 2 * DAY), ("a", 1, DAY))
     assert await versions(office) == [("a", 1, 1), ("a", 2, 2), ("a", later, 3)]
     await table.becomes(mesh, ("a", 3, later * DAY), ("a", 5, DAY))
-    assert await versions(office) == [("a", 1, 5), ("a", 2, 5), ("a", later, 3)]
+    assert await versions(office) == [("a", 1, 5), ("a", later, 3)]
     await table.becomes(mesh, ("a", 3, later * DAY), ("a", 6, 3 * DAY))
-    past = [("a", 1, 5), ("a", 2, 5), ("a", 3, 6)]
+    past = [("a", 1, 5), ("a", 3, 6)]
     assert await versions(office) == [*past, ("a", later, 3)]
     await table.becomes(mesh)
-    assert await versions(office) == [*past, ("a", now, None), ("a", later, None)]
+    assert await versions(office) == [*past, ("a", now, None)]
     await table.becomes(mesh, ("a", 6, 3 * DAY))
-    assert await versions(office) == [*past, ("a", now, 6), ("a", later, 6)]
+    assert await versions(office) == past
+    assert [event.value for event in (await office.latest(PRICES)).values()] == [6]
+
+
+async def test_a_changed_row_corrects_its_event_also_back_to_an_earlier_value(simulated_mesh):
+    mesh, table = simulated_mesh, Table(("a", 1, DAY))
+    office = await mesh.start(("office", table.app))
+    await mesh.advance(5)
+    (first,) = await office.history(PRICES)
+    for value, disturb in ((2, None), (1, mesh.restart), (3, mesh.replace)):
+        office = await disturb("office") if disturb else office
+        await mesh.advance(10)
+        await table.becomes(mesh, ("a", value, DAY))
+        assert [(event.value, event.replaces) for event in await office.history(PRICES)] == [
+            (value, first.id)
+        ]
 
 
 async def test_an_invalid_row_is_reported_once_and_changes_nothing(simulated_mesh):

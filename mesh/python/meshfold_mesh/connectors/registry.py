@@ -15,6 +15,7 @@ from meshfold_mesh.connectors.sink_runner import SinkDefinition
 from meshfold_mesh.connectors.source_keys import SourceKeys
 from meshfold_mesh.connectors.source_runner import SourceRunner
 from meshfold_mesh.connectors.table_changes import TableChanges
+from meshfold_mesh.connectors.table_corrections import TableCorrections
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.reading_writer import ReadingWriter
@@ -109,15 +110,19 @@ class ConnectorRegistry:
         committer = self._routes.committer
         known_keys = (run.route_keys for run in self._runs.values() if run.route.address == route.address)
         may_repeat = source.replays and not (route.local or options.is_table)
+        writer = self._reading_writer(route)
+        if options.is_table:
+            corrections = TableCorrections(self._me, self._routes, shares[0], writer)
+            source = TableChanges(source, self._routes, route, corrections)
         run = SourceRunner(
             me=self._me,
             trust=self._trust,
             parent=self._scope,
             committer=committer,
             shares=shares,
-            writer=self._reading_writer(route),
+            writer=writer,
             serve=self._serve,
-            source=TableChanges(source, self._routes, shares[0]) if options.is_table else source,
+            source=source,
             options=options,
             route_keys=next(known_keys, SourceKeys()),
             claimed_keys=ClaimedKeys(self._me, self._voters, self._policy_sync, options),

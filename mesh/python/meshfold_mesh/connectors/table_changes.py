@@ -11,20 +11,22 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import batched
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple
 
 from meshfold_core.errors import GrantDenied, MeshfoldError
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_core.model.versions import WITHDRAWN
 from meshfold_core.ports.connectors import Reading, Readings, Setup, Source
 from meshfold_mesh.connectors.source_origins import is_valid_key, own_time_ns
+from meshfold_mesh.connectors.table_corrections import TableCorrections
 from meshfold_mesh.durable.earlier_runs import QUERY_S
 from meshfold_mesh.durable.history.cursor import Cursor
 from meshfold_mesh.durable.history.latest import LatestSearch
 from meshfold_mesh.durable.history.reader import HistoryReader
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.routes import DurableRoutes
-from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 
 __all__ = ("TableChanges",)
 
@@ -39,19 +41,27 @@ _REJECTED: Final = b""
 type _Rows = dict[int | None, Reading]
 
 
-class TableChanges:
-    """A `Source` for one with `is_table`.
+class _Change(NamedTuple):
+    """The value that a key has from a time on. For a `deleted` row, that of the one before it."""
 
-    :param share: the publisher of its route
-    """
+    key: str
+    time_ns: int
+    value: object
+    kind: Literal["new", "changed", "deleted"]
+
+
+class TableChanges:
+    """A `Source` for one with `is_table`."""
 
     replays = True
 
-    def __init__(self, table: Source, routes: DurableRoutes, share: DurablePublisher) -> None:
+    def __init__(
+        self, table: Source, routes: DurableRoutes, route: Route[Any], corrections: TableCorrections
+    ) -> None:
         self._table = table
         self._routes = routes
-        self._share = share
-        self._route = share.route
+        self._route = route
+        self._corrections = corrections
         #: The digest of each version on the route, by key and time. None until they are loaded.
         self._published: dict[str, dict[int, bytes]] | None = None
         self._pending: deque[Sequence[Reading]] = deque()
@@ -65,6 +75,7 @@ class TableChanges:
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
+        self._counters = setup.counters
         self._published = None
         self._pending.clear()
         await self._table.open(setup)
@@ -109,7 +120,7 @@ class TableChanges:
     async def _compare(
         self, published: dict[str, dict[int, bytes]], rows: Sequence[Reading]
     ) -> list[Reading]:
-        """Return the rejected rows and the changes, and record those in `published`."""
+        """Correct stored events, return the rejected and the new rows, and update `published`."""
         now_ns = SystemClock.wall_ns()
         table = defaultdict[str, _Rows](dict)
         rejected: list[Reading] = []
@@ -124,11 +135,12 @@ class TableChanges:
                     )
             await asyncio.sleep(0)
         known, self._rejected = self._rejected, set(map(_identity, rejected))
-        changes = [row for row in rejected if _identity(row) not in known]
-        for row in changes:
+        reported = [row for row in rejected if _identity(row) not in known]
+        for row in reported:
             if row.key is not None and is_valid_key(row.key) and isinstance(row.time, int):
                 published.setdefault(row.key, {})[row.time] = _REJECTED
         # A key with a rejected row stays as it is, because its other rows would apply for too long.
+        changes: list[_Change] = []
         held = {row.key for row in rejected}
         for keys in batched(dict.fromkeys([*table, *published]), STEP_ROWS, strict=False):
             for key in keys:
@@ -136,7 +148,28 @@ class TableChanges:
                     versions = published.setdefault(key, {})
                     changes += self._changes_of(key, table.get(key, {}), versions, now_ns)
             await asyncio.sleep(0)
-        return changes
+        return reported + await self._correct(published, changes)
+
+    async def _correct(self, published: dict[str, dict[int, bytes]], changes: list[_Change]) -> list[Reading]:
+        """Correct the stored events of changes, and return the others as readings.
+
+        A lookup takes a later event with the same key and time for the new version, too.
+        """
+        stored = await self._corrections.find(
+            [(None, own.key, own.time_ns) for own in changes if own.kind != "new"]
+        )
+        readings: list[Reading] = []
+        for key, time_ns, value, kind in changes:
+            events = stored.get((None, key, time_ns), ())
+            if await self._corrections.correct(events, WITHDRAWN if kind == "deleted" else value):
+                self._counters.update(("published", "corrected"))
+                if kind == "deleted":
+                    del published[key][time_ns]
+            else:
+                readings.append(Reading(value, key, time_ns))
+            if events:
+                await asyncio.sleep(0)
+        return readings
 
     def _add(self, table: defaultdict[str, _Rows], row: Reading) -> str:
         """Add a row, and return why it is rejected, if it is."""
@@ -158,7 +191,7 @@ class TableChanges:
 
     def _changes_of(
         self, key: str, rows: _Rows, versions: dict[int, bytes], now_ns: int
-    ) -> Iterator[Reading]:
+    ) -> Iterator[_Change]:
         values = {time_ns: row.value for time_ns, row in rows.items() if time_ns is not None}
         if not values:
             # The key has one value from now on, which is null if it was deleted.
@@ -177,9 +210,13 @@ class TableChanges:
         value = None
         for time_ns in sorted(values.keys() | (time_ns for time_ns in versions if time_ns > first_ns)):
             value = values.get(time_ns, value)
-            if versions.get(time_ns) != (digest := self._digest(value)):
-                versions[time_ns] = digest
-                yield Reading(value, key, time_ns)
+            before = versions.get(time_ns)
+            versions[time_ns] = self._digest(value)
+            if before is None:
+                yield _Change(key, time_ns, value, "new")
+            elif before != versions[time_ns]:
+                is_deleted = time_ns not in values and before != _REJECTED
+                yield _Change(key, time_ns, value, "deleted" if is_deleted else "changed")
 
 
 def _identity(rejected: Reading) -> str:

@@ -192,6 +192,12 @@ class ReadingWriter:
         self.table.put(reading.identity, first)
         return event
 
+    async def correct_event(self, stored: Event[Any], value: object, publish: PublishEvent) -> Event[Any]:
+        """Like `publish`, in place of the current version of a reading without an id. It needs no turn."""
+        reading = ReadingId.of("", stored.device, stored.key, stored.time, None)._replace(digest=0)
+        (known,) = _known(reading, [stored])
+        return await self._correct(reading, known, value, {}, publish)
+
     async def _correct(
         self,
         reading: ReadingId,
