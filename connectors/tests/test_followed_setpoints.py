@@ -5,6 +5,8 @@ import time
 
 import pytest
 
+import meshfold as mf
+from mesh.tests.support.versions import replace, withdraw
 from meshfold.testing import CommandFailed
 
 pytestmark = pytest.mark.slow
@@ -85,3 +87,27 @@ async def test_a_file_that_would_write_nothing_is_rejected(simulated_mesh, tmp_p
     (file := tmp_path / "gateway.toml").write_text(FILE.replace(old, new))
     with pytest.raises(CommandFailed, match=error):
         await simulated_mesh.command(f"network check {file}")
+
+
+async def test_a_device_gets_the_replacement_of_its_newest_setpoint_and_no_withdrawal(
+    simulated_mesh, tmp_path
+):
+    mesh = simulated_mesh
+    lines = [line for line in FILE.splitlines() if "wanted" not in line and "forward" not in line]
+    (file := tmp_path / "gateway.toml").write_text(
+        "\n".join(lines).replace("site/line/limits", "plan/line/limits")
+    )
+    plan, _ = await mesh.start("plan", ("site", file))
+    written = mesh.gateway("site").source("plc").setpoints
+    limits = mf.route("plan/line/limits", float, retention="7d")
+    events = []
+    for value in (1.0, 2.0):
+        events.append(await plan.publish(limits, value, key="a"))
+        await mesh.advance("3s")
+    for event in events:
+        replace(plan.bridge.graph, event, event.value + 10)
+        await mesh.advance("3s")
+    withdraw(plan.bridge.graph, events[1])
+    assert "it was withdrawn" in await problems(mesh)
+    assert [value for _, value in written] == [1, 2, 12]
+    mesh.allow_failures("not applied")

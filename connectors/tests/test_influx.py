@@ -15,6 +15,7 @@ import pytest
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.direct import events_of, opened
 from connectors.tests.support.real_peers import Server, program
+from mesh.tests.support.versions import replace, withdraw
 from mesh.tests.support.window_results import result
 from meshfold.connectors import Influx, Setup, Sink, Tls
 from meshfold.connectors.conformance import SinkConformance
@@ -199,3 +200,78 @@ async def test_an_int_that_has_become_a_float_is_written_beside_the_old_field(pe
     rows = await peer.query("SELECT value, value_float FROM numbers")
     assert [row[1:] for row in rows] == [[1, None], [None, 2], [None, 2.5]]
     assert "value_float" in setup.problems.lines()[0]
+
+
+async def test_corrections_overwrite_or_delete_their_points(peer: InfluxDb) -> None:
+    async def current() -> list[float]:
+        return [value for _, value in await peer.query("SELECT value FROM numbers")]
+
+    await peer.start()
+    totals = route("hub/line/totals", float)
+    graph = Graph()
+    first, second, third = events = [graph.publish(totals, float(n), time=n, key="a") for n in (1, 2, 3)]
+    async with opened(sink := peer.connector()(), totals):
+        await sink.write(events, b"")
+        await sink.write([replace(graph, first, 11.0), withdrawal := withdraw(graph, second)], b"")
+    assert await current() == [11, 3]
+    async with opened(sink := peer.connector()(), totals):
+        await sink.write([replace(graph, withdrawal, 12.0), withdraw(graph, third)], b"")
+        assert await current() == [11, 12]
+        await sink.write([graph.publish(totals, 4.0, time=3, key="a")], b"")
+    assert await current() == [11, 12, 4]
+
+
+async def test_a_correction_with_other_tags_deletes_the_earlier_point_or_warns(peer: InfluxDb) -> None:
+    await peer.start()
+    records = route("hub/line/records", Record)
+    graph = Graph()
+    first = graph.publish(records, Record(1, 1.0, "north", True))
+    second = replace(graph, first, Record(2, 1.0, "south", True))
+    for events, stale in (([first, second], 0), ([withdraw(graph, second)], 1)):
+        sink = peer.connector()(tag_fields=["note"])
+        await sink.open(setup := Setup("tested", "tested", records))
+        for event in events:
+            await sink.write([event], b"")
+        await sink.close()
+        rows = await peer.query("SELECT count FROM numbers")
+        assert ([row[1] for row in rows], setup.counters["stale"], len(setup.problems.open())) == (
+            [2],
+            stale,
+            stale,
+        )
+
+
+async def test_a_withdrawal_deletes_only_its_own_point_whatever_its_names_are(peer: InfluxDb) -> None:
+    await peer.start()
+    totals = route("hub/line/totals", float)
+    graph = Graph()
+    keys = [None, "a", "a' OR 'b' = 'b", 'x\\y, z="\\']
+    events = [graph.publish(totals, float(number), time=5, key=key) for number, key in enumerate(keys)]
+    name = 'a "b", c=d'
+    async with opened(sink := Influx(f"{peer.url}/write?db=plant", measurement=name), totals):
+        await sink.write(events, b"")
+        for gone, event in enumerate(events, 1):
+            await sink.write([withdraw(graph, event)], b"")
+            assert sorted(value for _, value in await peer.query("SELECT value FROM /a/")) == [
+                *range(gone, 4)
+            ]
+
+
+async def test_a_point_that_cannot_be_deleted_is_marked_and_reported(peer: InfluxDb) -> None:
+    peer.options["env"]["INFLUXDB_HTTP_AUTH_ENABLED"] = "true"
+    peer.client["auth"] = ("gateway", "sesame")
+    await peer.start()
+    await peer.query("CREATE USER writer WITH PASSWORD 'sesame'; GRANT WRITE ON plant TO writer")
+    totals = route("hub/line/totals", float)
+    graph = Graph()
+    first = graph.publish(totals, 1.0)
+    url = peer.url.replace("//", "//writer@")
+    sink = Influx(f"{url}/write?db=plant", measurement="numbers", password="sesame")
+    await sink.open(setup := Setup("tested", "tested", totals))
+    rows = []
+    for event in (first, withdrawal := withdraw(graph, first), replace(graph, withdrawal, 2.0)):
+        await sink.write([event], b"")
+        rows += [row[1:] for row in await peer.query("SELECT value, withdrawn FROM numbers")]
+    await sink.close()
+    assert rows == [[1, None], [1, True], [2, False]]
+    assert "cannot delete them" in setup.problems.lines()[0]

@@ -25,8 +25,10 @@ from connectors.tests.support.direct import (
 )
 from connectors.tests.support.origins import check_slower_origin
 from connectors.tests.support.real_peers import Server, program
+from mesh.tests.support.versions import replace, withdraw
 from meshfold.connectors import KafkaSink, KafkaSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
+from meshfold.core import Graph
 from meshfold_connectors.conformance.harness import NUMBERS, Harness, until
 
 pytestmark = pytest.mark.peers
@@ -250,3 +252,18 @@ async def test_a_total_waits_for_the_slower_partition(kafka: Read, bench: Harnes
     kafka.settings["num.partitions"] = 2
     await kafka.start()
     await check_slower_origin(bench, kafka.connector()(), send)
+
+
+async def test_a_withdrawal_is_a_tombstone_that_names_its_first_version(kafka: Read) -> None:
+    await kafka.start()
+    rows = declared({"count": "int"}, nullable=True)
+    graph = Graph()
+    first = graph.publish(rows, {"count": 1}, key="a")
+    second = replace(graph, first, {"count": 2})
+    async with opened(sink := KafkaSink(kafka.url, topic="numbers"), rows):
+        await sink.write([second, withdraw(graph, second)], b"")
+    fields = {"id": "headers['meshfold-replaces']"}
+    async with opened(source := KafkaSource(kafka.url, topics=["numbers"], fields=fields), rows):
+        row, tombstone = await read_until(source, lambda items: len(items) == 2)
+    assert (row.value, row.id) == ({"count": 2}, first.id)
+    assert (tombstone.key, tombstone.value, tombstone.quality) == ("a", None, "good")

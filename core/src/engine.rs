@@ -210,6 +210,8 @@ pub struct Edge {
     device: Option<Arc<str>>,
     /// Whether it is offered provisional results.
     takes_provisional: bool,
+    /// Whether a queue is offered corrections.
+    takes_corrections: bool,
     ledger: Ledger,
 }
 

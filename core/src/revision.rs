@@ -1,7 +1,8 @@
 //! Revisions: events that change what a route had for an earlier time.
 //!
 //! The content of a route is the newest version of each first id, unless that is a withdrawal. A version carries its
-//! own timestamp, so that holds in any order of arrival. Only taps get corrections: operators are append-only.
+//! own timestamp, so that holds in any order of arrival. Only taps get corrections, and the queues that ask for
+//! them: operators are append-only.
 
 use crate::event::{Event, EventId};
 

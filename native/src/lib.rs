@@ -181,8 +181,8 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::revisions::{
-        as_first_versions, batch_corrections, correction_indices, publish_revisions,
-        publish_withdrawal, without_revisions,
+        as_first_versions, batch_corrections, correction_indices, offer_corrections,
+        publish_revisions, publish_withdrawal, without_revisions,
     };
     #[pymodule_export]
     use crate::route::RouteBase;

@@ -105,6 +105,12 @@ pub(crate) fn publish_withdrawal(
     Ok(Event::new(made, r.clone().unbind()))
 }
 
+/// Have the queue of an edge get corrections.
+#[pyfunction]
+pub(crate) fn offer_corrections(graph: &GraphBase, edge: u32) {
+    graph.state().engine.offer_corrections(edge);
+}
+
 /// Return the index and the time of each correction in a metadata section.
 #[pyfunction]
 pub(crate) fn batch_corrections(py: Python<'_>, meta: &[u8]) -> PyResult<Vec<(usize, i64)>> {

@@ -46,7 +46,7 @@ EXEMPT = {
         "mesh.telemetry.broker_hops mesh.member.config.nats_login mesh.sites.*.listener": "formats of NATS",
         "ops.deploy.store_backup": "the protocol of NATS",
         "connectors.postgres connectors.decoder connectors.messages": "the formats of other systems",
-        "connectors.http_client connectors.sparkplug_host": "formats of other systems",
+        "connectors.http_client connectors.influx_deletes connectors.sparkplug_host": "other systems",
         "connectors.tables.rows connectors.modbus_tag_list": "the rows of users' files",
         "connectors.avro_schema connectors.schema_registry": "the formats of other systems",
         "connectors.api.*": "the HTTP API, which its OpenAPI document describes",

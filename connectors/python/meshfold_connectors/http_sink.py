@@ -11,7 +11,14 @@ from urllib.parse import quote
 import httpx
 
 from meshfold_connectors.http_client import REQUEST_SETTINGS, HttpClient, HttpLogin, http_endpoint, url_of
-from meshfold_connectors.messages import has_placeholder, json_of, name_for, partial_headers, payload_of
+from meshfold_connectors.messages import (
+    correction_headers,
+    has_placeholder,
+    json_of,
+    name_for,
+    partial_headers,
+    payload_of,
+)
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Publication, Server
 from meshfold_connectors.trace_headers import trace_headers
@@ -63,6 +70,8 @@ class HttpSink:
 
     connection_settings = REQUEST_SETTINGS
     example_connection: ClassVar[Mapping[str, object]] = {"url": "http://NAME"}
+    #: see `Sink`
+    corrections = None
 
     def __init__(
         self,
@@ -149,6 +158,7 @@ class HttpSink:
             "Idempotency-Key": key,
             **trace_headers(*events),
             **partial_headers(*events),
+            **(correction_headers(events[0]) if self._format == "single" else {}),
         }
         url = messages[0][1][0]
         body = self._body([data for _, (_, data) in messages])

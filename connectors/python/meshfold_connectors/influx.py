@@ -9,12 +9,21 @@ from typing import Any, ClassVar, Final
 from urllib.parse import parse_qs
 
 from meshfold_connectors.http_client import HttpClient, HttpLogin, Response, http_endpoint, url_of
-from meshfold_connectors.influx_points import Point, PointEncoder, RecentPoints, RecentResults, escaped
+from meshfold_connectors.influx_deletes import delete_points
+from meshfold_connectors.influx_points import (
+    EarlierVersions,
+    Point,
+    PointEncoder,
+    RecentPoints,
+    RecentResults,
+    escaped,
+)
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.results import last_updates
+from meshfold_core.model.versions import last_versions
 from meshfold_core.ports.connectors import Secret, Setup
 
 __all__ = ("Influx",)
@@ -22,6 +31,7 @@ __all__ = ("Influx",)
 #: Status codes that reject the data itself: it is invalid, too large, or conflicts with a field's type.
 _PERMANENT_ERRORS: Final = (400, 413, 422)
 _TOO_LARGE: Final = 413
+_LINES: Final = {"Content-Type": "text/plain; charset=utf-8"}
 #: So much of a response is classified.
 _RESPONSE_BYTES_MAX: Final = 1 << 16
 _OPTIONS: Final = frozenset(("db", "rp", "org", "orgID", "bucket", "consistency"))
@@ -52,6 +62,10 @@ class Influx:
     sink then counts it as `stale`, and `meshfold status` shows a warning. The boolean fields `state_partial`
     and `state_early` are true for an incomplete or early result. The integer fields `window_start` and
     `window_end` have the bounds of its window, in ns.
+
+    A replacement overwrites the point of its earlier version. A withdrawal deletes it with InfluxQL, which
+    needs the permissions to read and write. If the server refuses that, the point gets the boolean field
+    `withdrawn`. It then counts as `stale`, and `meshfold status` warns.
 
     The results of a rewind overwrite the points with the same tags and time. Other earlier points remain.
 
@@ -84,6 +98,7 @@ class Influx:
     connection_settings = ("url", "token", "password", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "http://NAME/write?db=example"}
     batch = 5000
+    corrections = True
 
     def __init__(
         self,
@@ -107,8 +122,7 @@ class Influx:
             raise ConfigError(
                 "a login needs either a token, or USER@ in the URL with a password", item="password"
             )
-        content_type = {"Content-Type": "text/plain; charset=utf-8"}
-        self._client = HttpClient(endpoint, HttpLogin(token, password, insecure=insecure), content_type)
+        self._client = HttpClient(endpoint, HttpLogin(token, password, insecure=insecure), None)
         self.reaches = self._client.reaches
         try:
             pairs = (f"{escaped(tag)}={escaped(text)}" for tag, text in sorted((tags or {}).items()))
@@ -124,6 +138,7 @@ class Influx:
         self.provisional = provisional
         self._recent = RecentPoints()
         self._results = RecentResults()
+        self._versions = EarlierVersions()
         self._last_point: Point | None = None
 
     async def open(self, setup: Setup) -> None:
@@ -138,7 +153,7 @@ class Influx:
     async def _post(self, points: Sequence[Point]) -> Response | None:
         """Write points. Return the response if the server rejects the data."""
         lines = "".join(map(Point.line, points)).encode()
-        response = await self._client.request("POST", url_of(self._client.endpoint), lines)
+        response = await self._client.request("POST", url_of(self._client.endpoint), lines, _LINES)
         if response.is_success:
             return None
         if response.status in _PERMANENT_ERRORS:
@@ -148,34 +163,80 @@ class Influx:
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         outcomes = self._setup.outcomes
-        current = [event for event in last_updates(events) if not self._results.is_outdated(event)]
+        current = [
+            event for event in last_updates(last_versions(events)) if not self._results.is_outdated(event)
+        ]
         self._recent.begin()
+        corrections = outcomes.encode([event for event in current if event.replaces], self._encoder.encode)
+        withdrawn = await self._remove_earlier(corrections)
+        current = [event for event in current if not event.withdrawn]
         encoded = outcomes.encode(current, self._point_of)
         points = [point for _, point in encoded if point.fields]
-        if points and (response := await self._post(points)):
+        # A later point with the same tags and time takes precedence.
+        if (withdrawn or points) and (response := await self._post([*withdrawn, *points])):
             text = response.body[:_RESPONSE_BYTES_MAX].decode(errors="replace").replace('\\"', '"')
             if self._widen(text):
                 return await self.write(events, offset)
-            raise await self._classify(response, text, self._last_point or points[-1])
+            raise await self._classify(response, text, self._last_point or (points or withdrawn)[-1])
         self._recent.commit()
         self._setup.counters["empty"] += len(encoded) - len(points)
         self._last_point = points[-1] if points else self._last_point
         self._report_stale(encoded)
-        for event, _ in encoded:
+        for event, point in encoded:
+            if point.fields and not event.provisional:
+                self._versions.add(event, self._encoder.unflagged(point))
             outcomes.written(event)
         outcomes.raise_if_rejected(events)
 
     def _point_of(self, event: Event[Any]) -> Point:
         point = self._encoder.encode(event)
-        # A recomputed result is meant to overwrite its earlier point.
-        if not event.provisional and not self._recent.add(
-            point, replaces=Taint.STATE_RECOMPUTED in event.taints
-        ):
+        # These are meant to overwrite an earlier point.
+        replaces = (
+            event.is_correction
+            or Taint.STATE_RECOMPUTED in event.taints
+            or self._versions.is_withdrawn(point)
+        )
+        if replaces and point.fields:
+            point = self._encoder.flagged(point, is_withdrawn=False)
+        if not event.provisional and not self._recent.add(point, replaces=replaces):
             raise Rejected(
                 f"it would overwrite another event with the same time in {point.series:.100};"
                 " give each reading its own key or time, or set tag_fields"
             )
         return point
+
+    async def _remove_earlier(self, corrections: Sequence[tuple[Event[Any], Point]]) -> list[Point]:
+        """Delete the earlier versions that the new points do not overwrite.
+
+        If the server does not allow that, return the points that mark them instead.
+        """
+        remaining: list[Point] = []
+        for event, point in corrections:
+            known = self._versions.point_of(event)
+            if known is None and self._tag_fields:
+                self._report_remaining([point], "their tags are not known any more")
+            elif not self._versions.is_of_other(event, known or point) and not (
+                self._encoder.has_all_fields(point) if known is None else point.overwrites(known)
+            ):
+                remaining.append(known or point)
+        reason = await delete_points(self._client, remaining) if remaining else ""
+        for point in remaining:
+            self._versions.withdraw(point)
+        if not reason:
+            return []
+        self._report_remaining(remaining, f"it cannot delete them: {reason}")
+        return [self._encoder.flagged(point._replace(fields={}), is_withdrawn=True) for point in remaining]
+
+    def _report_remaining(self, points: Sequence[Point], reason: str) -> None:
+        counters = self._setup.counters
+        counters["stale"] += len(points)
+        self._setup.problems.report(
+            "corrections",
+            f"corrected values may remain, such as in {points[-1].series:.100} at {points[-1].time_ns},"
+            f" because {reason}",
+            fix="exclude the points with the field `withdrawn`, or delete them and rewind the sink",
+            severity="warning",
+        )
 
     def _report_stale(self, written: Sequence[tuple[Event[Any], Point]]) -> None:
         results = ((event, point) for event, point in written if event.result_id is not None)

@@ -13,10 +13,11 @@ from meshfold_core.history.layout import Layout, choices, record_fields
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.results import ResultKey, bounds_of, is_partial, marks_of, result_key
+from meshfold_core.model.versions import first_id
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_shape import Shape
 
-__all__ = ("Point", "PointEncoder", "RecentPoints", "RecentResults", "escaped")
+__all__ = ("EarlierVersions", "Point", "PointEncoder", "RecentPoints", "RecentResults", "escaped")
 
 #: Overwrites are detected among at least this many of the latest field values.
 RECENT_FIELDS: Final = 20_000
@@ -41,6 +42,10 @@ class Point(NamedTuple):
     def line(self) -> str:
         """Return the point in the line protocol."""
         return f"{self.series} {','.join(map('='.join, self.fields.items()))} {self.time_ns}\n"
+
+    def overwrites(self, earlier: Point) -> bool:
+        """Return whether nothing remains of a point with the same time."""
+        return self.series == earlier.series and earlier.fields.keys() <= self.fields.keys()
 
 
 class PointEncoder:
@@ -67,6 +72,7 @@ class PointEncoder:
         while self._device_tag in tag_fields or f",{self._device_tag}=" in series:
             self._device_tag = f"event_{self._device_tag}"
         self._provisional_field = layout.free_name("provisional")
+        self._withdrawn_field = layout.free_name("withdrawn")
         self._bound_fields = layout.bound_names()
         self._time_field = "time_"
         while self._time_field in layout.fields:
@@ -112,6 +118,24 @@ class PointEncoder:
         if fields:
             self._add_result_fields(event, fields)
         return Point(series, event.time, fields)
+
+    def flagged(self, point: Point, *, is_withdrawn: bool) -> Point:
+        """Return a point with the field `withdrawn`."""
+        name = self._withdrawn_field
+        while name in point.fields or name in self._tag_fields:
+            name = f"event_{name}"
+        return point._replace(fields=point.fields | {name: "true" if is_withdrawn else "false"})
+
+    def unflagged(self, point: Point) -> Point:
+        """Return a point without the field that `flagged` has added."""
+        if (name := self._withdrawn_field) not in point.fields:
+            return point
+        return point._replace(fields={other: text for other, text in point.fields.items() if other != name})
+
+    def has_all_fields(self, point: Point) -> bool:
+        """Return whether a point has every field that a value of the schema can have."""
+        names = (self._time_field if name == "time" else name for name in self._layout.fields)
+        return all(escaped(self.renamed.get(name, name)) in point.fields for name in names)
 
     def _add_result_fields(self, event: Event[Any], fields: dict[str, str]) -> None:
         flags = {} if event.result_id is None else {self._provisional_field: event.provisional}
@@ -196,6 +220,37 @@ class RecentPoints:
         self._newer |= self._added
 
 
+class EarlierVersions:
+    """The points of the latest final events that were written, which corrections may have to overwrite."""
+
+    def __init__(self) -> None:
+        self._points = BoundedDict[tuple[str | None, str], Point](RECENT_FIELDS)
+        #: by series and time: the first id of the event that has the point, or None if it is withdrawn
+        self._owners = BoundedDict[tuple[str, int], str | None](RECENT_FIELDS)
+
+    def point_of(self, event: Event[Any]) -> Point | None:
+        """Return the point of the earlier version, unless another event has overwritten it."""
+        point = self._points.get((event.device, first_id(event)))
+        return None if point is None or self.is_of_other(event, point) else point
+
+    def is_of_other(self, event: Event[Any], point: Point) -> bool:
+        """Return whether another event has this series and time."""
+        return self._owners.get(point[:2]) not in (None, first_id(event))
+
+    def is_withdrawn(self, point: Point) -> bool:
+        """Return whether the point with this series and time is withdrawn."""
+        return self._owners.get(point[:2], "") is None
+
+    def add(self, event: Event[Any], point: Point) -> None:
+        """Record the point of an event."""
+        own = self._owners[point[:2]] = first_id(event)
+        self._points[event.device, own] = point
+
+    def withdraw(self, point: Point) -> None:
+        """Record that a point is withdrawn."""
+        self._owners[point[:2]] = None
+
+
 class RecentResults:
     """The last points of the latest window results that were written."""
 
@@ -212,8 +267,4 @@ class RecentResults:
         key = event.producer, result_key(event)
         earlier = self._points.get(key)
         self._points[key] = point if event.provisional else None
-        if earlier is None or (
-            earlier.series == point.series and earlier.fields.keys() <= point.fields.keys()
-        ):
-            return None
-        return earlier
+        return None if earlier is None or point.overwrites(earlier) else earlier

@@ -17,7 +17,7 @@ from confluent_kafka.admin import AdminClient
 
 from meshfold_connectors.decoder import MessageDecoder, text_or_bytes
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.messages import partial_headers, payload_of, window_headers
+from meshfold_connectors.messages import correction_headers, partial_headers, payload_of, window_headers
 from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.topics import Publication, Server, TopicFilter
@@ -458,7 +458,7 @@ class KafkaSink:
     Delivery is at least once, and each write waits for all in-sync replicas. A message has the time of its
     event, the event id in the header `meshfold-id`, and the key `DEVICE/KEY`, or the one of the two that the
     event has. Keys are mapped to the same partitions as in Kafka's Java client. An event whose message is too
-    large becomes a dead letter. The JSON value null becomes a tombstone.
+    large becomes a dead letter. The JSON value null becomes a tombstone, and so does a withdrawal.
 
     Requires the `kafka` extra.
 
@@ -475,6 +475,8 @@ class KafkaSink:
 
     connection_settings = ("url", "password", "mechanism", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "kafka://NAME"}
+    #: see `Sink`
+    corrections = None
 
     def __init__(
         self,
@@ -525,8 +527,9 @@ class KafkaSink:
 
     def _message_of(self, event: Event[Any]) -> dict[str, Any]:
         payload = payload_of(event, envelope=self._envelope)
+        is_tombstone = event.withdrawn or (payload == b"null" and event.route.schema.kind == "json")
         return {
-            "value": None if payload == b"null" and event.route.schema.kind == "json" else payload,
+            "value": None if is_tombstone else payload,
             "key": key_path(event),
             "timestamp": event.time // 1_000_000,
             "headers": {
@@ -534,6 +537,7 @@ class KafkaSink:
                 **trace_headers(event),
                 **partial_headers(event),
                 **window_headers(event),
+                **correction_headers(event),
             },
         }
 

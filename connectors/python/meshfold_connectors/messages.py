@@ -11,6 +11,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.results import bounds_of, marks_of
 
 __all__ = (
+    "correction_headers",
     "envelope_of",
     "has_placeholder",
     "json_of",
@@ -27,9 +28,13 @@ _PLACEHOLDER: Final = re.compile(r"\{(device|key)\}")
 def payload_of(event: Event[Any], *, envelope: bool) -> bytes:
     """Return the message for an event: its value as `MessageDecoder` reads it, or its `envelope_of`.
 
-    :raises Rejected: if the event has no value
+    Without an envelope, that of a withdrawal is empty.
+
+    :raises Rejected: if another event has no value
     """
     schema = event.route.schema
+    if event.withdrawn:
+        return envelope_of(event) if envelope else b""
     if event.payload is None:
         raise Rejected("the event has no value")
     if envelope:
@@ -38,7 +43,12 @@ def payload_of(event: Event[Any], *, envelope: bool) -> bytes:
 
 
 def json_of(event: Event[Any], *, envelope: bool) -> bytes:
-    """Like `payload_of`, but always one line of JSON."""
+    """Like `payload_of`, but always one line of JSON.
+
+    :raises Rejected: also for a withdrawal without an envelope, which would look like a value
+    """
+    if event.withdrawn and not envelope:
+        raise Rejected("a batch can have a withdrawal only with `envelope`")
     payload = payload_of(event, envelope=envelope)
     if envelope or event.route.schema.kind in _JSON_SCALARS:
         return payload
@@ -51,7 +61,7 @@ def envelope_of(event: Event[Any]) -> bytes:
     """Return a JSON object with the `id`, `device`, `key`, `time` in ns and `value` of an event.
 
     That of a window's result also has `window_start` and `window_end` in ns, and that of an incomplete or
-    early one has `state_partial` or `state_early`.
+    early one has `state_partial` or `state_early`. A correction has `replaces`, and a withdrawal `withdrawn`.
     """
     schema = event.route.schema
     value: object = None
@@ -59,12 +69,21 @@ def envelope_of(event: Event[Any]) -> bytes:
         value = msgspec.json.decode(event.payload) if schema.kind == "json" else schema.plain(event.value)
     envelope = {"id": event.id, "device": event.device, "key": event.key, "time": event.time, "value": value}
     envelope |= bounds_of(event)
+    if event.replaces is not None:
+        envelope |= {"replaces": event.replaces} | ({"withdrawn": True} if event.withdrawn else {})
     return msgspec.json.encode(envelope | dict.fromkeys(marks_of(event), True))
 
 
 def partial_headers(*events: Event[Any]) -> dict[str, str]:
     """Return the headers of a message in which any event is incomplete or early."""
     return {f"meshfold-{name.replace('_', '-')}": "true" for event in events for name in marks_of(event)}
+
+
+def correction_headers(event: Event[Any]) -> dict[str, str]:
+    """Return the headers `meshfold-replaces` and `meshfold-withdrawn` of a correction."""
+    if event.replaces is None:
+        return {}
+    return {"meshfold-replaces": event.replaces} | ({"meshfold-withdrawn": "true"} if event.withdrawn else {})
 
 
 def window_headers(event: Event[Any]) -> dict[str, str]:

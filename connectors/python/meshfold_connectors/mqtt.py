@@ -17,7 +17,13 @@ from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from meshfold_connectors.decoder import MessageDecoder, mark_snapshots
-from meshfold_connectors.messages import has_placeholder, name_for, partial_headers, payload_of
+from meshfold_connectors.messages import (
+    correction_headers,
+    has_placeholder,
+    name_for,
+    partial_headers,
+    payload_of,
+)
 from meshfold_connectors.mqtt_connection import (
     IN_FLIGHT_MAX,
     Broker,
@@ -429,6 +435,8 @@ class MqttSink:
 
     connection_settings = ("url", "password", "tls", "insecure", "client_id", "version")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "mqtt://NAME"}
+    #: see `Sink`
+    corrections = None
 
     def __init__(
         self,
@@ -530,7 +538,7 @@ class MqttSink:
     def _message_of(self, event: Event[Any]) -> _Outgoing:
         topic = name_for(self._topic, event, "+#")
         data = payload_of(event, envelope=self._envelope)
-        headers = partial_headers(event)
+        headers = partial_headers(event) | correction_headers(event)
         size_max = getattr(self._connection.limits, "MaximumPacketSize", None)
         if size_max and len(topic.encode()) + len(data) + HEADER_BYTES * (1 + 2 * len(headers)) > size_max:
             raise Rejected(f"the broker accepts messages of at most {size_max} bytes")

@@ -22,6 +22,7 @@ from nats.js.errors import APIError, NoStreamResponseError, NotFoundError
 from meshfold_connectors.decoder import MessageDecoder
 from meshfold_connectors.endpoint import Endpoint
 from meshfold_connectors.messages import (
+    correction_headers,
     has_placeholder,
     name_for,
     partial_headers,
@@ -352,6 +353,8 @@ class NatsSink:
 
     connection_settings = ("url", "password", "token", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "nats://NAME"}
+    #: see `Sink`
+    corrections = None
 
     def __init__(
         self,
@@ -487,6 +490,7 @@ class NatsSink:
             **trace_headers(event),
             **partial_headers(event),
             **window_headers(event),
+            **correction_headers(event),
         }
         payload = payload_of(event, envelope=self._envelope)
         if len(payload) + HEADER_BYTES > (size_max := self._server.client.max_payload):

@@ -29,7 +29,8 @@ from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.history.layout import Layout
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import MARKS, bounds_of, first_id, last_updates, last_versions, marks_of
+from meshfold_core.model.results import MARKS, bounds_of, last_updates, marks_of
+from meshfold_core.model.versions import first_id, last_versions
 from meshfold_core.ports.connectors import Secret, Setup
 from meshfold_core.schema.codec import finite
 from meshfold_native import correction_indices

@@ -89,6 +89,26 @@ async def test_a_token_corrects_its_own_readings_and_needs_a_permission_for_othe
     assert (await find_versions(api.operator, cause))[-1].author == "token:as-clerk through api-1"
 
 
+async def test_corrections_are_streamed_and_fetched_on_request(api: ApiMesh) -> None:
+    client = api.clients[0]
+    prices = mf.route("shop/sales/prices", int, retention="1d")
+    fetch = f"routes/{prices.text}/consumers/prices/fetch"
+    first = await api.shop.publish(prices, 1, until="broker")
+    (job,) = (await client.submit(fetch, wait=30, corrections=True))["deliveries"]
+    await client.submit(fetch.replace("fetch", "ack"), receipts=[job["receipt"]])
+    for options, wanted in (({"corrections": "true"}, [1, 2, 3]), ({}, [2, 3, 3])):
+        async with client.follow(prices.text, since="first", **options) as messages:
+            while not (received := values_of(await anext(messages))):
+                pass
+            api.shop.bridge.graph.publish(prices, 2, time=first.time, _replaces=first)
+            await api.shop.publish(prices, 3)
+            while len(received) < len(wanted):
+                received += values_of(await anext(messages))
+        assert sorted(received) == wanted
+    deliveries = (await client.submit(fetch, wait=30))["deliveries"]
+    assert deliveries[0]["event"]["value"] == 2
+
+
 async def test_a_batch_is_validated_and_stored_once(api: ApiMesh) -> None:
     a, b = api.clients
     orders = mf.route("shop/sales/orders", Order, retention="1d")

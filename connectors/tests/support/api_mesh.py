@@ -27,7 +27,7 @@ publishes = ["shop/sales/*"]
 declares = ["shop/sales/*"]
 reads = ["shop/sales/*", "shop/stock/*", "shop/light/*", "hub/>"]
 calls = ["shop/prices/quote", "shop/light/*"]
-runs = ["billing", "shipping", "returns"]
+runs = ["billing", "prices", "shipping", "returns"]
 budgets = { api_work = 100_000_000, api_resources = 10_000 }
 [roles.scanner]
 publishes = ["shop/sales/*"]

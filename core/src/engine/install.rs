@@ -48,6 +48,7 @@ impl Engine {
         let id = self.attach_edge(route, name, label.into(), kind, None);
         if let Some(edge) = self.edges.get_mut(&id) {
             edge.takes_provisional |= provisional || label == "tap";
+            edge.takes_corrections = label == "tap";
         }
         if let Kind::Forward(sink, _) = self.edges[&id].kind {
             let rank = self.routes[route].rank + 1;
@@ -84,6 +85,7 @@ impl Engine {
             label,
             route,
             takes_provisional: !kind.needs_events(),
+            takes_corrections: false,
             kind,
             spent: Spent::default(),
             window,

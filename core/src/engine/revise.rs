@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::turn::Arriving;
 use super::{Engine, Refused, Route};
 use crate::event::{Event, EventId, Extra};
 use crate::format_level::FormatLevel;
@@ -93,14 +94,27 @@ impl Engine {
     #[cold]
     pub(super) fn hand_out_revision(&mut self, route: usize, event: &Arc<Event>) {
         self.routes[route].revise(event);
-        for id in &self.routes[route].edges {
-            if let Some(edge) = self.edges.get_mut(id)
-                && &*edge.label == "tap"
+        for place in 0..self.routes[route].edges.len() {
+            let id = self.routes[route].edges[place];
+            let Some(edge) = self.edges.get_mut(&id) else {
+                continue;
+            };
+            if edge.device.is_some() {
+                // A route with placeholders has the events of its matches.
+                self.line_up(id, Arriving::Event(event.clone()));
+            } else if edge.takes_corrections
                 && let super::Kind::Queue(ring) = &mut edge.kind
                 && ring.push(event.clone())
             {
-                self.wakes.push_back(*id);
+                self.wakes.push_back(id);
             }
+        }
+    }
+
+    /// Have a queue get corrections, as a tap does.
+    pub fn offer_corrections(&mut self, edge: u32) {
+        if let Some(edge) = self.edges.get_mut(&edge) {
+            edge.takes_corrections = true;
         }
     }
 }

@@ -1,16 +1,22 @@
 """Which versions of an event handlers and sinks get, and what `status` says about those that they skip."""
 
 import asyncio
+import contextlib
+import os
 import re
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import meshfold as mf
+from mesh.tests.support.transactional_table import TransactionalTable
 from mesh.tests.support.versions import replace, withdraw
 from meshfold.core.errors import Rejected, WiringError
 from meshfold.testing import SimulatedMesh, SimulatedSink
+from meshfold_mesh.durable.subscriptions import versions
+from meshfold_native import batch_corrections
 
 pytestmark = pytest.mark.slow
 
@@ -206,3 +212,159 @@ async def test_a_handler_that_could_not_apply_corrections_cannot_ask(simulated_m
         node.on(mf.route("meter/power/live", int), corrections=True)(of_events)
     with pytest.raises(WiringError, match="True or False"):
         node.on(KWH, corrections="yes")(of_events)
+
+
+async def test_a_new_handler_reads_only_the_blocks_with_corrections_in_advance(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = simulated_mesh
+    scans = mf.route("meter/power/scans", bytes, retention="30d")
+    meter, office = await mesh.start("meter", "office")
+    events = [await meter.publish(scans, os.urandom(50_000), until="broker") for _ in range(10)]
+    replace(meter.bridge.graph, events[0], b"new")
+    events += [await meter.publish(scans, os.urandom(50_000), until="broker") for _ in range(70)]
+    scanned: list[bytes] = []
+    monkeypatch.setattr(
+        versions, "batch_corrections", lambda meta: scanned.append(meta) or batch_corrections(meta)
+    )
+    seen: list[bytes] = []
+    office.on(scans, name="archive")(seen.append)
+    await mesh.until(lambda: len(seen) == len(events))
+    assert b"new" in seen and events[0].value not in seen
+    assert len(scanned) < len(events) / 2
+
+
+@pytest.mark.parametrize("asks", [None, False, True])
+async def test_a_queue_starts_with_the_current_jobs_and_gets_later_corrections_on_request(
+    simulated_mesh: SimulatedMesh, asks: bool | None
+) -> None:
+    mesh = simulated_mesh
+    done = mf.route("office/bill/done", str, retention="30d")
+    seen: list[int | None] = []
+
+    def working(**options: Any) -> Any:
+        async def office_app(node: mf.Node, stop: asyncio.Event) -> None:
+            async for job in node.queue("bill", KWH, results=done, **options).consumer():
+                seen.append(job.value)
+                await job.ack(str(job.value))
+
+        return office_app
+
+    meter = await mesh.start("meter")
+    first, second, third = await readings(mesh, meter, 1, 2, 3)
+    replace(meter.bridge.graph, first, 11)
+    withdraw(meter.bridge.graph, second)
+    await mesh.advance(5)
+    await mesh.start(working(corrections=asks))
+    assert not await warnings(mesh)
+    mesh.kill("office")
+    office = await mesh.start(working())
+    await mesh.advance(20)
+    withdraw(meter.bridge.graph, replace(meter.bridge.graph, third, 13))
+    lines = await warnings(mesh)
+    assert seen == [3, 11, *[13, None] * bool(asks)]
+    assert ["the queue bill" in line and "rewind" not in line for line in lines] == [True] * (asks is None)
+    results = await office.history(done)
+    assert sorted(event.value for event in results if not event.is_correction) == sorted(map(str, seen))
+
+
+@pytest.mark.parametrize("route", [KWH, mf.route("{site}/power/kwh", int, retention="30d")])
+async def test_streams_start_with_the_current_content_and_get_later_corrections_on_request(
+    simulated_mesh: SimulatedMesh, route: mf.Route[int]
+) -> None:
+    mesh = simulated_mesh
+    meter, office = await mesh.start("meter", "office")
+    first, second, third = await readings(mesh, meter, 1, 2, 3)
+    replace(meter.bridge.graph, first, 11)
+    withdraw(meter.bridge.graph, second)
+    await mesh.advance(5)
+    streams = [
+        office.stream(route, since=since, corrections=asks)
+        for since in ("first", "now")
+        for asks in (False, True)
+    ]
+    doubled = office.pipe(route).map(lambda value: 2 * value).stream(since="first")
+    await mesh.advance(5)
+    withdraw(meter.bridge.graph, replace(meter.bridge.graph, third, 13))
+    await readings(mesh, meter, 4)
+    assert [[event.value for event in stream.blocking(timeout=0)] for stream in streams] == [
+        [3, 11, 4],
+        [3, 11, 13, None, 4],
+        [4],
+        [13, None, 4],
+    ]
+    assert list(doubled.blocking(timeout=0)) == [6, 22, 8]
+
+
+async def test_a_replayed_window_waits_for_the_replacement_of_its_event(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    meter, office = await mesh.start("meter", "office")
+    first, *_ = [
+        await meter.publish(KWH, hour, time=time.time_ns() - (9 - hour) * HOUR) for hour in (1, 3, 5)
+    ]
+    await mesh.advance(5)
+    replace(meter.bridge.graph, first, 11)
+    await mesh.advance(5)
+    sums = office.pipe(KWH).tumbling_window("1h", aggregate=mf.sum_()).stream(since="first")
+    await mesh.advance(5)
+    assert list(sums.blocking(timeout=0))[:2] == [11, 3]
+
+
+async def test_a_cursor_within_the_backlog_loses_no_corrected_event(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    meter, office = await mesh.start("meter", "office")
+    first, second = await readings(mesh, meter, 1, 2)
+    replace(meter.bridge.graph, first, 11)
+    await mesh.advance(5)
+
+    async def read(cursor: str | None, *, until_end: bool, corrections: bool = False) -> list[Any]:
+        batches = []
+        stream = office.stream(KWH, since="first", batches=True, cursor=cursor, corrections=corrections)
+        async with contextlib.aclosing(stream):
+            async for batch in stream:
+                batches.append(batch)
+                if batch.caught_up or not until_end:
+                    return batches
+        raise AssertionError
+
+    (start,) = await read(None, until_end=False)
+    withdraw(meter.bridge.graph, second)
+    await mesh.advance(5)
+    batches = await read(start.cursor, until_end=True)
+    assert [event.value for batch in batches for event in batch.events] == [2, 11]
+    assert sum(batch.skipped_corrections for batch in batches) == 1
+    batches = await read(start.cursor, until_end=True, corrections=True)
+    assert [event.value for batch in batches for event in batch.events] == [2, 11, None]
+
+
+async def test_a_gateways_sink_applies_corrections_only_if_its_connector_does(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    mesh = simulated_mesh
+    nats = 'use = "nats"\nof = "kwh"\nconfig = { url = "nats://plant.invalid", subject = "kwh" }'
+    (file := tmp_path / "office.toml").write_text(
+        'format = "meshfold-network/1"\nname = "office"\n'
+        f'routes.kwh = {{ address = "{KWH.text}", schema = "int" }}\n'
+        f"[sinks.topic]\n{nats}\n[sinks.asking]\n{nats}\ncorrections = true\n"
+        '[sinks.table]\nuse = "postgres"\nof = "kwh"\n'
+        'config = { url = "postgresql://plant@db.invalid/plant", table = "kwh" }\n'
+    )
+    meter, _ = await mesh.start("meter", file)
+    (first,) = await readings(mesh, meter, 1)
+    replace(meter.bridge.graph, first, 11)
+    (line,) = await warnings(mesh)
+    assert "the sink topic" in line
+    sinks = map(mesh.gateway("office").sink, ("topic", "asking", "table"))
+    assert [sink.values for sink in sinks] == [[1], [1, 11], [11]]
+
+
+async def test_a_sink_that_deletes_does_not_take_a_repair_for_a_rewind(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    meter, office = await mesh.start("meter", "office")
+    sink = office.sink("table", TransactionalTable(), of=KWH, corrections=True)
+    (first,) = await readings(mesh, meter, 1)
+    replace(meter.bridge.graph, first, 11, taints=["STATE_RECOMPUTED"])
+    await mesh.until(lambda: sink.counters["written"] == 2)
+    assert sink.counters["connections"] == 1

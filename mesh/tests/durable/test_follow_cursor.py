@@ -15,7 +15,7 @@ PASSED = PassedCount("generation", 1, 2, 4, (Stamp(2**64 - 1), 6))
 
 def round_trip(passed: PassedCount) -> PassedCount:
     cursor = encode_cursor(ORDERS, ReaderOffset(passed={ORDERS.address: passed}))
-    return decode_cursor(ORDERS, cursor).passed[ORDERS.address]
+    return decode_cursor(ORDERS, cursor)[0].passed[ORDERS.address]
 
 
 def test_a_cursor_keeps_the_count_of_passed_events() -> None:
@@ -24,7 +24,7 @@ def test_a_cursor_keeps_the_count_of_passed_events() -> None:
 
 def test_a_cursor_keeps_the_expired_events_that_no_position_has_shown() -> None:
     cursor = encode_cursor(ORDERS, ReaderOffset(unclaimed={ORDERS.address: 3}))
-    assert decode_cursor(ORDERS, cursor).unclaimed == {ORDERS.address: 3}
+    assert decode_cursor(ORDERS, cursor)[0].unclaimed == {ORDERS.address: 3}
 
 
 @pytest.mark.parametrize("forged", [{"events": -1}, {"seq": 2**63}, {"recovered": (1, -1)}])

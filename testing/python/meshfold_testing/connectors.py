@@ -14,7 +14,7 @@ from typing import Any, Final
 from meshfold_core.durations import Instant
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
-from meshfold_core.model.results import first_id
+from meshfold_core.model.versions import reading_of
 from meshfold_core.ports.connectors import Reading, Readings, Setup, Sink, Source
 
 __all__ = ("SimulatedSink", "SimulatedSource")
@@ -163,7 +163,7 @@ class _SinkConnector:
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         if self.corrections and any(e.replaces or Taint.DELIVERY_DUPLICATED in e.taints for e in events):
-            current = {(event.device, first_id(event)): event for event in (*self._events, *events)}
+            current = {reading_of(event): event for event in (*self._events, *events)}
             self._events[:] = [event for event in current.values() if not event.withdrawn]
         else:
             self._events.extend(events)

@@ -111,7 +111,7 @@ def _query(request: Request) -> dict[str, str | int]:
     if len(query) < len(request.query_params.multi_items()):
         raise ValueError("a parameter is repeated")
     query.pop("access_token", None)
-    for name in ("latest", "provisional", "replaced"):
+    for name in ("latest", "provisional", "replaced", "corrections"):
         if query.get(name) in ("true", "false"):
             query[name] = query[name] == "true"
     # The lax mode of msgspec would also accept a number as a time.

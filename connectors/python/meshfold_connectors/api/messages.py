@@ -237,6 +237,9 @@ class FollowQuery(_Input):
         Annotated[bool, Meta(description="Include provisional results. Defaults to the value of `latest`.")]
         | UnsetType
     ) = UNSET
+    corrections: Annotated[
+        bool, Meta(description="Include the replacements and withdrawals of events that were sent.")
+    ] = False
 
 
 class FetchRequest(_Input):
@@ -250,6 +253,10 @@ class FetchRequest(_Input):
     since: Annotated[
         str, Meta(description="Where a new consumer starts: `first`, `last`, `seq:N`, or an event time.")
     ] = "first"
+    corrections: (
+        Annotated[bool, Meta(description="Whether the consumer gets corrections. It keeps the last choice.")]
+        | UnsetType
+    ) = UNSET
 
 
 class Delivery(msgspec.Struct):

@@ -23,12 +23,14 @@ class _Declared:
     queue: WorkQueue[Any]
     route: Route[Any]
     is_host: bool
+    corrections: bool | None
     used_s: float = 0.0
     #: whether a fetch has succeeded, which proves that this is the route of the consumer
     is_confirmed: bool = False
 
-    def serves(self, route: Route[Any], *, as_host: bool) -> bool:
-        return self.route == route and self.is_host >= as_host and not self.queue.closed
+    def serves(self, route: Route[Any], *, as_host: bool, corrections: bool | None) -> bool:
+        is_alike = self.route == route and corrections in (None, self.corrections)
+        return is_alike and self.is_host >= as_host and not self.queue.closed
 
 
 def authorize_consumer(principal: TokenPrincipal, name: str) -> bool:
@@ -57,17 +59,21 @@ class QueuePool:
         scope.every("closing idle consumers", IDLE_S / 4, lambda: self._close_idle(IDLE_S), at_once=False)
 
     async def get(
-        self, principal: TokenPrincipal, name: str, route: Route[Any], since: str
+        self, principal: TokenPrincipal, name: str, route: Route[Any], since: str, *, corrections: bool | None
     ) -> WorkQueue[Any]:
         """Return a queue. This node offers to run it only for a principal that `runs` the name.
 
         :raises MeshfoldError: the errors of `authorize_consumer` and `Node.queue`
         """
         as_host = authorize_consumer(principal, name)
+        # Only a principal that runs the consumer decides what its other clients get.
+        corrections = corrections if as_host else None
         declared = self._declared.get(name)
-        if declared is None or not declared.serves(route, as_host=as_host):
+        if declared is None or not declared.serves(route, as_host=as_host, corrections=corrections):
             async with self._changing:
-                declared = await self._declare(principal, name, route, since, as_host=as_host)
+                declared = await self._declare(
+                    principal, name, route, since, as_host=as_host, corrections=corrections
+                )
         declared.used_s = self._now()
         return declared.queue
 
@@ -79,9 +85,10 @@ class QueuePool:
         since: str,
         *,
         as_host: bool,
+        corrections: bool | None,
     ) -> _Declared:
         if (known := self._declared.get(name)) is not None:
-            if known.serves(route, as_host=as_host):
+            if known.serves(route, as_host=as_host, corrections=corrections):
                 return known
             may_replace = as_host and not known.is_confirmed
             if known.is_host and known.route.addr != route.addr and not may_replace:
@@ -92,11 +99,11 @@ class QueuePool:
             await self._close(name)
         self._access.hold(principal, f"consumer {name}")
         try:
-            queue = self._node.queue(name, route, since=since, host=as_host)
+            queue = self._node.queue(name, route, since=since, host=as_host, corrections=corrections)
         except BaseException:
             self._access.release(f"consumer {name}")
             raise
-        self._declared[name] = _Declared(queue, route, as_host)
+        self._declared[name] = _Declared(queue, route, as_host, corrections)
         return self._declared[name]
 
     def confirm(self, queue: WorkQueue[Any]) -> None:

@@ -48,9 +48,15 @@ class SetpointFollower:
         #: by key: that event, until it is settled
         self._wanted: dict[str | None, Event[Any]] = {}
         self._problems: set[str | None] = set()
-        since = timedelta(microseconds=followed.max_age_ns // 1000) if followed.route.has_history else None
+        is_stored = followed.route.has_history
+        since = timedelta(microseconds=followed.max_age_ns // 1000) if is_stored else None
         handle = node.on(
-            followed.route, name=f"{source}-setpoints", batch=KEYS_MAX, linger=LINGER_S, since=since
+            followed.route,
+            name=f"{source}-setpoints",
+            batch=KEYS_MAX,
+            linger=LINGER_S,
+            since=since,
+            corrections=is_stored,
         )
         self._handler = handle(self._take)
 
@@ -100,6 +106,8 @@ class SetpointFollower:
 
     async def _request(self, event: Event[Any]) -> str:
         """Return `refused` if nothing was written, an empty string if it was, and otherwise the reason."""
+        if event.withdrawn:
+            return "it was withdrawn, but the device keeps the value that it has"
         try:
             response = await self._node.request(
                 self._followed.request, event.value, key=event.key, parents=[event]

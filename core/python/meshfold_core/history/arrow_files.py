@@ -8,7 +8,7 @@ holds the route, and its final, empty batch holds the gaps.
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import IO, Any, Final, Literal
+from typing import IO, Any, Final
 
 from meshfold_core.errors import ConfigError, DecodeError, WiringError
 from meshfold_core.formats import Format
@@ -54,20 +54,11 @@ _GAP_LIST: Final = VersionedCodec(
 
 
 class ParquetFile:
-    """One row group for each `write`. Implements `RowFile`.
+    """One row group for each `write`. Implements `RowFile`."""
 
-    :param time_unit: `us` truncates all times, for readers that reject nanoseconds
-    """
-
-    def __init__(self, file: IO[bytes], layout: Layout, time_unit: Literal["us"] | None = None) -> None:
+    def __init__(self, file: IO[bytes], layout: Layout) -> None:
         self._layout = layout
-        self._writer = pq.ParquetWriter(
-            file,
-            table_of(layout, []).schema,
-            compression="zstd",
-            coerce_timestamps=time_unit,
-            allow_truncated_timestamps=True,
-        )
+        self._writer = pq.ParquetWriter(file, table_of(layout, []).schema, compression="zstd")
 
     def write(self, events: Sequence[Event[Any]]) -> None:
         """Add events."""

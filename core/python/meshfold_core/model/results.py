@@ -9,19 +9,16 @@ from typing import Any, Final, TypeAlias
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
-from meshfold_native import correction_indices
 
 __all__ = (
     "BOUNDS",
     "MARKS",
     "ResultKey",
     "bounds_of",
-    "first_id",
     "has_window",
     "is_earlier_window",
     "is_partial",
     "last_updates",
-    "last_versions",
     "marks_of",
     "result_key",
 )
@@ -71,23 +68,6 @@ def last_updates[T](events: Sequence[Event[T]]) -> Sequence[Event[T]]:
         if (known := last.get(key := result_key(event))) is None or known.provisional:
             last[key] = event
     return [event for event in events if not event.provisional or last[result_key(event)] is event]
-
-
-def first_id(event: Event[Any]) -> str:
-    """Return what all versions of a reading or a result have in common: the id of the first one."""
-    return event.replaces or event.id
-
-
-def last_versions[T](events: Sequence[Event[T]]) -> Sequence[Event[T]]:
-    """Omit each event that has a newer version among these events. Withdrawals stay."""
-    if not correction_indices(list(events)):
-        return events
-    last: dict[tuple[str | None, str], Event[T]] = {}
-    for event in events:
-        known = last.setdefault(key := (event.device, first_id(event)), event)
-        if (known.version, known.id) < (event.version, event.id):
-            last[key] = event
-    return [event for event in events if last[event.device, first_id(event)] is event]
 
 
 def is_earlier_window(event: Event[Any], known: Event[Any] | None) -> bool:

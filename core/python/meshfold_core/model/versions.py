@@ -4,7 +4,7 @@ The content of a route is the newest version of each, unless that is a withdrawa
 timestamp, so the order of arrival does not matter.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from meshfold_core.model.event import Event
@@ -12,7 +12,16 @@ from meshfold_core.model.keys import FullKey
 from meshfold_core.model.route import Route
 from meshfold_native import GraphBase, correction_indices, publish_withdrawal
 
-__all__ = ("CORRECTIONS_LEVEL", "WITHDRAWN", "CurrentVersions", "is_newer_version", "publish_version")
+__all__ = (
+    "CORRECTIONS_LEVEL",
+    "WITHDRAWN",
+    "CurrentVersions",
+    "first_id",
+    "is_newer_version",
+    "last_versions",
+    "publish_version",
+    "reading_of",
+)
 
 #: The first format level that has corrections and reading ids.
 CORRECTIONS_LEVEL: Final = 5
@@ -29,8 +38,13 @@ def publish_version(
     return graph.publish(route, value, **envelope)
 
 
-def _reading_of(event: Event[Any]) -> tuple[str, FullKey, int]:
-    """A query by key or time finds only the versions that agree in these, so no other one counts."""
+def first_id(event: Event[Any]) -> str:
+    """Return the id of the first version of an event."""
+    return event.replaces or event.id
+
+
+def reading_of(event: Event[Any]) -> tuple[str, FullKey, int]:
+    """Return what all versions have in common. A query by key or time would not find any other one."""
     return event.replaces or event.id, event.full_key, event.time
 
 
@@ -38,7 +52,7 @@ def is_newer_version(event: Event[Any], known: Event[Any]) -> bool:
     """Return whether an event takes the place of another."""
     return (
         event.version > 0
-        and _reading_of(event) == _reading_of(known)
+        and reading_of(event) == reading_of(known)
         and (event.version, event.id) > (known.version, known.id)
     )
 
@@ -57,14 +71,14 @@ class CurrentVersions:
     def add(self, events: list[Event[Any]]) -> None:
         """Add the corrections among some events."""
         for event in map(events.__getitem__, correction_indices(events)):
-            known = self._newest.get(reading := _reading_of(event))
+            known = self._newest.get(reading := reading_of(event))
             if known is None or is_newer_version(event, known):
                 self._newest[reading] = event
                 self._times.add(event.time)
 
     def newest(self, event: Event[Any]) -> Event[Any] | None:
         """Return the newest correction of the same reading or result, if there is one."""
-        return self._newest.get(_reading_of(event)) if event.time in self._times else None
+        return self._newest.get(reading_of(event)) if event.time in self._times else None
 
     def is_current(self, event: Event[Any]) -> bool:
         """Return whether an event belongs to the content. A correction that was not added does not."""
@@ -75,3 +89,9 @@ class CurrentVersions:
     def select[T](self, events: list[Event[T]]) -> list[Event[T]]:
         """Return the current ones of some events."""
         return list(filter(self.is_current, events)) if self or correction_indices(events) else events
+
+
+def last_versions[T](events: Sequence[Event[T]]) -> Sequence[Event[T]]:
+    """Omit each event that has a newer version among these events. Withdrawals stay."""
+    versions = CurrentVersions(events)
+    return [event for event in events if versions.newest(event) in (None, event)] if versions else events

@@ -15,6 +15,7 @@ from meshfold_core.model.registry import Taint
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.supersessions import KnownSupersessions, state_of
 from meshfold_mesh.protocol.consumers import PendingCommand
+from meshfold_native import correction_indices
 
 __all__ = ("SinkRewinds", "StateOnRoute")
 
@@ -44,9 +45,9 @@ class SinkRewinds:
         :param events: those of the batch, or none if it has not been decoded
         """
         state = batch.route.address, state_of(batch)
-        if known.is_recomputed(batch) or any(
-            Taint.STATE_RECOMPUTED in event.taints for event in (*events[:1], *events[-1:])
-        ):
+        tainted = [event for event in (*events[:1], *events[-1:]) if Taint.STATE_RECOMPUTED in event.taints]
+        # The results of a repair have that taint too.
+        if known.is_recomputed(batch) or len(tainted) > len(correction_indices(tainted, additions=True)):
             self._deferred_s.setdefault(state, now_s)
         return state in self._deferred_s
 

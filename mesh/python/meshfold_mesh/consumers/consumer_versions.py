@@ -11,11 +11,12 @@ import msgspec
 
 from meshfold_core.model.event import Event
 from meshfold_core.record_codec import Codec
-from meshfold_mesh.base.producer_keys import SourceKey
+from meshfold_mesh.base.producer_keys import SourceKey, run_key, source_key
+from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.skip_rules import SkipRule
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import ReaderOffset
-from meshfold_mesh.durable.subscriptions.versions import StoredCorrection, VersionFilter
+from meshfold_mesh.durable.subscriptions.versions import VersionFilter
 from meshfold_native import correction_indices
 
 __all__ = ("ConsumerVersions",)
@@ -35,20 +36,36 @@ class _SavedVersions(msgspec.Struct, array_like=True):
 _RECORD: Final = Codec("consumer.versions", _SavedVersions, since=5)
 
 
+def _source_of(event: Event[Any]) -> SourceKey:
+    return source_key(event.route.addr.tag, run_key(event.producer, event.incarnation))
+
+
 class ConsumerVersions:
     """The versions of one run. Before `select`, call `learn` if `needs_stored` says so.
 
     :param saved: the parts of the last checkpoint
+    :param dead: a correction ends the dead letters of its earlier versions
     :param has_asked, on_skipped: see `VersionFilter`
     """
 
     def __init__(
-        self, saved: Mapping[str, bytes], *, has_asked: bool, on_skipped: Callable[[list[Event[Any]]], object]
+        self,
+        saved: Mapping[str, bytes],
+        dead: DeadLetters,
+        *,
+        has_asked: bool,
+        on_skipped: Callable[[list[Event[Any]]], object],
     ) -> None:
         self._saved = _RECORD.decode(saved[_PART]) if _PART in saved else _SavedVersions()
+        self._dead = dead
         self._has_asked = has_asked
         self._on_skipped = on_skipped
         self.start_at(None)
+
+    @staticmethod
+    def are_in(saved: Mapping[str, bytes]) -> bool:
+        """Return whether a checkpoint is that of a task which has got corrections, or is about to."""
+        return _PART in saved
 
     def start_at(self, offset: ReaderOffset | None) -> None:
         """Begin to read. A task whose offset has no event yet has a backlog."""
@@ -87,7 +104,7 @@ class ConsumerVersions:
         return any(0 < events[at].version < self._earlier_newest for at in correction_indices(events))
 
     def learn(
-        self, stored: Sequence[StoredCorrection], rules: Sequence[SkipRule] = (), *, with_withdrawals: bool
+        self, stored: Sequence[Event[Any]], rules: Sequence[SkipRule] = (), *, with_withdrawals: bool
     ) -> bool:
         """Take the stored corrections. Return whether a checkpoint is needed before the next event.
 
@@ -100,19 +117,20 @@ class ConsumerVersions:
         if is_new:
             saved.backlog = {}
             saved.with_withdrawals = with_withdrawals
-            for source, event in stored:
+            for event in stored:
+                source = _source_of(event)
                 saved.backlog[source] = max(event.seq, saved.backlog.get(source, 0))
         since_ns = max((rule.before_ns for rule in rules if not rule.is_counted), default=-(2**63))
         self._filter.begin_backlog(
             [
                 event
-                for source, event in stored
-                if event.seq <= saved.backlog.get(source, 0) and event.time >= since_ns
+                for event in stored
+                if event.seq <= saved.backlog.get(_source_of(event), 0) and event.time >= since_ns
             ],
             with_withdrawals=saved.with_withdrawals,
         )
         if self._has_asked:
-            self._filter.learn(event for _, event in stored if event.version <= self._earlier_newest)
+            self._filter.learn(event for event in stored if event.version <= self._earlier_newest)
         return is_new and bool(stored)
 
     def is_outdated(self, event: Event[Any]) -> bool:
@@ -121,7 +139,11 @@ class ConsumerVersions:
 
     def select(self, events: list[Event[Any]]) -> list[Event[Any]]:
         """See `VersionFilter.select`."""
-        events = self._filter.select(events)
-        for at in correction_indices(events) if self._has_asked else ():
-            self._saved.newest = max(self._saved.newest, events[at].version)
-        return events
+        selected = self._filter.select(events)
+        if correction_indices(events):
+            if self._has_asked:
+                self._saved.newest = max([self._saved.newest, *(event.version for event in selected)])
+            letters = ((letter, self._dead.event_of(letter)) for letter in self._dead.find())
+            outdated = [letter for letter, event in letters if event and self.is_outdated(event)]
+            self._dead.remove(outdated, "read_again")
+        return selected

@@ -98,6 +98,8 @@ class ReadOptions:
 
     delivery: str
     position: ParsedPosition = _FIRST
+    #: for the reader of one stream: whether that takes corrections
+    corrections: bool = False
 
     def __post_init__(self) -> None:
         self.position.check_range()

@@ -635,7 +635,13 @@ class Node:
 
     @overload
     def stream[T](
-        self, r: Route[T], *, since: Position = "now", capacity: int = 1024, provisional: bool = False
+        self,
+        r: Route[T],
+        *,
+        since: Position = "now",
+        capacity: int = 1024,
+        provisional: bool = False,
+        corrections: bool = False,
     ) -> EventStream[T]: ...
 
     @overload
@@ -647,6 +653,7 @@ class Node:
         batches: Literal[True],
         cursor: str | None = None,
         provisional: bool = False,
+        corrections: bool = False,
     ) -> AsyncGenerator[StreamBatch[T]]: ...
 
     def stream[T](
@@ -658,6 +665,7 @@ class Node:
         batches: bool = False,
         cursor: str | None = None,
         provisional: bool = False,
+        corrections: bool = False,
     ) -> EventStream[T] | AsyncGenerator[StreamBatch[T]]:
         """Return the events of a route as an async iterator: `async for event in node.stream(orders)`.
 
@@ -686,6 +694,8 @@ class Node:
         :param batches: yield batches with cursors. `since` cannot then be `"last"` or a sequence number
         :param cursor: with `batches`, resume after the batch that had this cursor. Pass the same `since`
         :param provisional: include the provisional results of windows, as for `on`
+        :param corrections: include replacements and withdrawals; see `Event.replaces`. Of the events that are
+            stored when a stream begins, it always has the current versions
         :raises GrantDenied: if this node has no permission to read the route
         :raises WiringError: if `capacity` is less than 1; if `since` or `cursor` is invalid or does not
             apply; or, with `batches`, if the route has placeholders or no `retention`
@@ -694,13 +704,19 @@ class Node:
         """
         route = check_route(r)
         if batches:
-            return self._routes.stream_batches(route, since, cursor, provisional=provisional)
+            return self._routes.stream_batches(
+                route, since, cursor, provisional=provisional, corrections=corrections
+            )
         if cursor is not None:
             raise WiringError("only batches have cursors", fix="pass batches=True", item="cursor")
         start = parse_position(since)
         if start.kind == "now":
-            return self._routes.stream(route, start, capacity, provisional=provisional)
-        return self._consumers.stream(route, start, capacity, provisional=provisional)
+            return self._routes.stream(
+                route, start, capacity, provisional=provisional, corrections=corrections
+            )
+        return self._consumers.stream(
+            route, start, capacity, provisional=provisional, corrections=corrections
+        )
 
     def pipe[T](self, r: Route[T]) -> Pipeline[T, Consumer]:
         """Start building a pipeline whose inputs and outputs are routes of the mesh. See `Graph.pipe`.
@@ -880,6 +896,7 @@ class Node:
         job_lease: Duration = 30.0,
         host: bool = True,
         lease: Duration = LEASE_S,
+        corrections: bool | None = None,
     ) -> WorkQueue[T]:
         """Declare a work queue that distributes the events of a durable route to workers on any node.
 
@@ -907,6 +924,8 @@ class Node:
             has dropped it
         :param host: whether the queue may run on this node. With False, the node needs only the grants that
             `WorkQueue.consumer` requires
+        :param corrections: whether corrections become further jobs, as for `on`. The queue keeps True or
+            False until it is declared with the other value
         :raises SchemaMismatch: if `dead_letter_route` and `jobs` have different schemas
         """
         from meshfold_core.flow.mailbox import MailboxConfig
@@ -925,7 +944,14 @@ class Node:
             weights=weights or {},
         )
         settings = QueueSettings.of(
-            name, jobs, descriptor, results, dead_letter_route, groups, options.reading()
+            name,
+            jobs,
+            descriptor,
+            results,
+            dead_letter_route,
+            groups,
+            options.reading(),
+            corrections=corrections,
         )
         return self._consumers.queue(options, settings, host=host)
 

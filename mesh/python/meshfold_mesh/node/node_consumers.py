@@ -26,6 +26,7 @@ from meshfold_mesh.node.processing.node_pipeline import NodePipeline
 from meshfold_mesh.node.processing.pipeline_ends import NodePipelineEnds
 from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner
 from meshfold_mesh.node.session import Session
+from meshfold_native import offer_corrections
 
 if TYPE_CHECKING:
     from meshfold_core.ports.connectors import Sink, Source
@@ -124,7 +125,7 @@ class NodeConsumers:
         )
 
     def stream[T](
-        self, r: Route[T], start: ParsedPosition, capacity: int, *, provisional: bool
+        self, r: Route[T], start: ParsedPosition, capacity: int, *, provisional: bool, corrections: bool
     ) -> EventStream[T]:
         """See `Node.stream`, for a position other than `now`. Like a pipeline, it has a reader of its own."""
         from meshfold_mesh.durable.options import ReadOptions
@@ -135,11 +136,13 @@ class NodeConsumers:
                 fix='declare the route with retention="7d"',
                 item="since",
             )
-        options = ReadOptions("at_least_once", start)
+        options = ReadOptions("at_least_once", start, corrections)
         label = f"the stream of {r.text}"
         graph = Graph(name=self._lifecycle.graph.name)
         try:
             stream = graph.stream(r, capacity=capacity, provisional=provisional)
+            if corrections:
+                offer_corrections(graph, stream.number)
             self._lifecycle.declare(
                 label,
                 lambda session: self.pipes(session).replay(

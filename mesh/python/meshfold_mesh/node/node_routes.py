@@ -37,6 +37,7 @@ from meshfold_mesh.node.processing.pipeline_runner import is_private
 from meshfold_mesh.node.session import Session
 from meshfold_mesh.node.value_batch import PART_EVENTS, ValueBatch
 from meshfold_mesh.telemetry.app_spans import in_active_trace
+from meshfold_native import offer_corrections
 
 if TYPE_CHECKING:
     from meshfold_mesh.durable.subscriptions.follower import StreamBatch
@@ -304,7 +305,7 @@ class NodeRoutes:
         return self._lifecycle.reply(append())
 
     def stream_batches[T](
-        self, r: Route[T], since: Position, cursor: str | None, *, provisional: bool
+        self, r: Route[T], since: Position, cursor: str | None, *, provisional: bool, corrections: bool
     ) -> AsyncGenerator[StreamBatch[T]]:
         """See `Node.stream`, with `batches=True`."""
         from meshfold_mesh.durable.subscriptions.follower import Follower
@@ -318,7 +319,8 @@ class NodeRoutes:
             session.trust.require(Action.PAYLOAD_OPEN, r)
         is_shared = r.local or session.store.shared(r.address) is not None
         follower = Follower(session.store.routes.log, session.diagnostics.refusals, r, is_shared=is_shared)
-        return iterate_in(session.scope.loop, follower.batches(start, cursor, provisional=provisional))
+        batches = follower.batches(start, cursor, provisional=provisional, corrections=corrections)
+        return iterate_in(session.scope.loop, batches)
 
     def read(self, r: Route[Any], *, since: Position | None = None, latest: bool = False) -> Subscriber:
         """See `node.bridge.read`."""
@@ -343,7 +345,7 @@ class NodeRoutes:
                 self.read(r)
 
     def stream[T](
-        self, r: Route[T], now: ParsedPosition, capacity: int, *, provisional: bool
+        self, r: Route[T], now: ParsedPosition, capacity: int, *, provisional: bool, corrections: bool
     ) -> EventStream[T]:
         """See `Node.stream`, for the position `now`. All such streams of a route share one reader."""
         is_tail = r.has_history and not r.latest
@@ -351,6 +353,8 @@ class NodeRoutes:
         stream = graph.stream(
             r, replay_latest=r.latest, capacity=capacity, overflow="drop_oldest", provisional=provisional
         )
+        if corrections:
+            offer_corrections(graph, stream.number)
         stream._check_thread = self._check_stream_thread  # pyright: ignore[reportPrivateUsage] - not public API
         if not r.is_durable:
             stream.exclude(partial(self._is_retained, now.value))

@@ -25,7 +25,9 @@ __all__ = ("ack", "fetch", "reject")
 BATCH_WORK: Final = 40
 
 
-async def _queue(context: RequestContext, since: str = "first") -> WorkQueue[Any]:
+async def _queue(
+    context: RequestContext, since: str = "first", *, corrections: bool | None = None
+) -> WorkQueue[Any]:
     route = await context.route("reads")
     # The position is also checked if the consumer exists, and therefore ignores it.
     consumer_start(since)
@@ -34,7 +36,7 @@ async def _queue(context: RequestContext, since: str = "first") -> WorkQueue[Any
             f"{route.text} has no retention, so it has no consumers", fix="follow it", item=route.text
         )
     return await context.services.queues.get(
-        context.principal, context.request.path_params["consumer"], route, since
+        context.principal, context.request.path_params["consumer"], route, since, corrections=corrections
     )
 
 
@@ -56,7 +58,7 @@ async def fetch(context: RequestContext, body: FetchRequest) -> FetchResponse:
     The first fetch creates the consumer. Clients that use the same name share its events. An event is
     redelivered until it is acknowledged, and becomes a dead letter after 21 attempts.
     """
-    queue = await _queue(context, body.since)
+    queue = await _queue(context, body.since, corrections=or_none(body.corrections))
     end_s = time.monotonic() + body.wait
     try:
         # A client that has disconnected must not lease events.

@@ -61,7 +61,12 @@ async def _stored(
     if cursor:
         context.charge(len(cursor))
     following = context.node.stream(
-        route, since=query.since, batches=True, cursor=cursor, provisional=_has_provisional(query)
+        route,
+        since=query.since,
+        batches=True,
+        cursor=cursor,
+        provisional=_has_provisional(query),
+        corrections=query.corrections,
     )
     async with contextlib.aclosing(following) as batches:
         yield StreamItem([], 0, (await anext(batches)).cursor)

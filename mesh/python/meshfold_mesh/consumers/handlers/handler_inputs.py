@@ -34,7 +34,6 @@ from meshfold_mesh.durable.subscriptions.versions import CorrectionScan
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.supersessions import NEVER
-from meshfold_native import correction_indices
 from meshfold_security import Header
 
 __all__ = ("HandlerInputs", "ReadBatch", "StoredTicket", "Withdrawals")
@@ -108,7 +107,7 @@ class HandlerInputs:
         #: Returns whether to leave a batch to a later run. It is asked before and after decoding.
         self.defers: Callable[[Batch, Sequence[Event[Any]]], bool] | None = None
         self.withdrawals: Withdrawals = "never"
-        self._scan = CorrectionScan(context.log, route)
+        self._scan = CorrectionScan(context.log, context.diagnostics.refusals, route)
         #: the rewinds whose superseded results it skips
         self.supersessions = state.commands.supersessions
         start = state.head.offset_in(route, state.offset.offset)
@@ -237,7 +236,7 @@ class HandlerInputs:
         if self._start.again:
             # An earlier run finished these events, although it did not finish all earlier ones.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
-        events = self._wanted(batch, events)
+        events = self._state.versions.select(self._unskipped(batch, events))
         pending = opened.pending = {event.seq for event in events}
         if not pending:
             self._close(opened)
@@ -263,17 +262,6 @@ class HandlerInputs:
             with_withdrawals = is_rewound or self.withdrawals == "always"
             if state.versions.learn(stored, state.commands.skip_rules, with_withdrawals=with_withdrawals):
                 await state.commit()
-
-    def _wanted(self, batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
-        """Return the events that become open. A correction ends the dead letters of its earlier versions."""
-        dead = self._state.dead
-        versions = self._state.versions
-        wanted = versions.select(self._unskipped(batch, events))
-        if len(dead) and correction_indices(events):
-            letters = ((letter, dead.event_of(letter)) for letter in dead.find())
-            outdated = [letter for letter, event in letters if event and versions.is_outdated(event)]
-            dead.remove(outdated, "read_again")
-        return wanted
 
     def _unskipped(self, batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
         if not self._provisional:

@@ -146,7 +146,9 @@ class HandlerState:
             self.commands = AppliedCommands.of(saved)
             self.counters = Counter(self.head.counters)
             self.skipped = SkippedCorrections(self.counters, corrections=corrections)
-            self.versions = ConsumerVersions(saved, has_asked=bool(corrections), on_skipped=self.skipped.add)
+            self.versions = ConsumerVersions(
+                saved, self.dead, has_asked=bool(corrections), on_skipped=self.skipped.add
+            )
         except msgspec.MsgspecError as error:
             raise StoreDamaged(
                 f"the checkpoint of {name.consumer} is not valid: {error}", path=name.text, offset=0

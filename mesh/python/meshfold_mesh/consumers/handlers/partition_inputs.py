@@ -99,7 +99,7 @@ class HandlerPartitionInputs(HandlerInputs):
         if shared and not self._totals.is_first:
             # Without a value, `key_by` has no key for it. One partition is enough to count it.
             events = [event for event in events if not (event.withdrawn and event.seq in shared)]
-        events = self._wanted(batch, events)
+        events = self._state.versions.select(self._unskipped(batch, events))
         if not events:
             self._state.changed.set()
             return None

@@ -52,7 +52,7 @@ class LocalPartitions:
         self.samples = KeySamples(partitioner)
         self.commit_interval = CommitInterval()
         #: for the partitions of a handler, which has one input
-        self.corrections = CorrectionScan(log, inputs[0])
+        self.corrections = CorrectionScan(log, refusals, inputs[0])
         self._new_pool = partial(
             ReaderPool,
             scope,

@@ -10,6 +10,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.consumer_versions import ConsumerVersions
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.pipelines.task import Clearing, JoinedReports, Task, TaskContext, TaskSpec
 from meshfold_mesh.consumers.queues.answers import BATCHES, ResponseCache
@@ -17,6 +18,8 @@ from meshfold_mesh.consumers.queues.cancellations import Cancellations
 from meshfold_mesh.consumers.queues.conversion import conversion_error, converted
 from meshfold_mesh.consumers.queues.members import QueueMembers
 from meshfold_mesh.consumers.queues.settings import DELAYED_MAX, QueueSettings
+from meshfold_mesh.consumers.skipped_corrections import SkippedCorrections
+from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import QueueDetails
 from meshfold_mesh.protocol.queues import (
@@ -55,14 +58,18 @@ PURGE_NS: Final = 3_000_000_000
 #: When to look again at a job that has outlived its time to live while it is leased.
 RECHECK_NS: Final = 6_000_000_000
 _BLOCK: Final = "block "
+_ASKS: Final = "corrections"
 
 
-def queue_spec(settings: QueueSettings) -> TaskSpec:
-    """Return the task of a queue."""
+def queue_spec(settings: QueueSettings, stored: Sequence[Event[Any]] = ()) -> TaskSpec:
+    """Return the task of a queue.
+
+    :param stored: the stored corrections of its jobs, whenever it is created
+    """
     given = settings.config
     return TaskSpec(
         TaskName(settings.name, TASK),
-        lambda context: QueueTask(context, settings),
+        lambda context: QueueTask(context, settings, stored),
         (settings.jobs,),
         tuple(route for route in (settings.results, settings.dead_letter_route) if route is not None),
         (),
@@ -79,7 +86,7 @@ class QueueTask(Task):
 
     calls_functions = False
 
-    def __init__(self, context: TaskContext, settings: QueueSettings) -> None:
+    def __init__(self, context: TaskContext, settings: QueueSettings, stored: Sequence[Event[Any]]) -> None:
         super().__init__(context)
         self.settings = settings
         self._graph = context.graph
@@ -92,6 +99,16 @@ class QueueTask(Task):
         self._blocks: dict[tuple[int, int], bytes] = {}
         self._answers = ResponseCache(context.saved)
         self._cancellations = Cancellations(context.saved)
+        #: Any API node may take the queue over, also one whose clients have only acknowledged jobs.
+        self._asks = settings.corrections
+        if self._asks is None and _ASKS in context.saved:
+            self._asks = context.saved[_ASKS] == b"1"
+        skipped = SkippedCorrections(context.counters, corrections=self._asks)
+        self._versions = ConsumerVersions(
+            context.saved, context.dead, has_asked=bool(self._asks), on_skipped=skipped.add
+        )
+        self._versions.start_at(None if context.saved else ReaderOffset())
+        self._versions.learn(stored, with_withdrawals=False)
         self._changes = 0, False
         #: by job and group: the attempt in which it was rejected, until it is a dead letter
         self._rejected: dict[tuple[str, str], int] = {}
@@ -189,6 +206,8 @@ class QueueTask(Task):
             **{f"{_BLOCK}{number}": data for (number, _), data in self._blocks.items()},
             **self._answers.parts,
             **self._cancellations.parts,
+            **self._versions.parts,
+            **({} if self._asks is None else {_ASKS: b"%d" % self._asks}),
             **self._members.save(self._now),
         }
 
@@ -213,8 +232,12 @@ class QueueTask(Task):
         reports: JoinedReports = (),
     ) -> int:
         """Add new jobs. One that is too large becomes a dead letter without its payload."""
-        self._add_jobs(route, [event for event in events if not event.provisional])
+        self._add_jobs(route, self._versions.select([event for event in events if not event.provisional]))
         return len(events)
+
+    def caught_up(self) -> None:
+        """See `Task.caught_up`."""
+        self._versions.end_backlog(is_finished=True)
 
     def _add_jobs(self, route: Route[Any], events: list[Event[Any]]) -> None:
         self._counters["read"] += len(events)

@@ -8,8 +8,8 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import WiringError
 from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
+from meshfold_mesh.consumers.queues.definition import QueueDefinition
 from meshfold_mesh.consumers.queues.host_client import HostClient
-from meshfold_mesh.consumers.queues.queue_task import queue_spec
 from meshfold_mesh.consumers.queues.server import QueueServer
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.consumers.queues.work_queue import WorkQueue
@@ -75,7 +75,7 @@ class Queues:
         name = settings.name
         if name in self._queues and not self._queues[name].closed:
             raise WiringError(f"this node has already declared {name}", fix="close it first", item=name)
-        consumer = None if start is None else start([GraphDefinition(queue_spec(settings))])
+        consumer = None if start is None else start([QueueDefinition(settings)])
         if consumer is not None:
             self._server.hosted[name] = consumer
         self._queues[name] = WorkQueue(

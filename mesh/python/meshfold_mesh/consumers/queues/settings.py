@@ -10,6 +10,7 @@ from meshfold_core.flow.mailbox import MailboxConfig
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route, require_same_schema
 from meshfold_mesh.consumers.dead_letters import DEAD_BYTES_MAX
+from meshfold_mesh.delivery.handler_spec import check_corrections
 from meshfold_mesh.durable.options import ReadOptions
 from meshfold_mesh.member.consumer_names import consumer_pattern
 from meshfold_native import JobTable
@@ -46,6 +47,8 @@ class QueueSettings:
     groups: tuple[str, ...]
     #: where it begins without a checkpoint; None is the first stored job
     start: ReadOptions | None = None
+    #: None keeps what an earlier run was declared with
+    corrections: bool | None = None
 
     @classmethod
     def of(
@@ -57,6 +60,8 @@ class QueueSettings:
         dead_letter_route: Route[Any] | None,
         groups: Iterable[str] | None,
         start: ReadOptions | None = None,
+        *,
+        corrections: bool | None = None,
     ) -> QueueSettings:
         """Fill in the defaults."""
         for route in (jobs, results, dead_letter_route):
@@ -77,6 +82,7 @@ class QueueSettings:
             dead_letter_route,
             (groups,) if isinstance(groups, str) else tuple(groups),
             start,
+            check_corrections(corrections),
         )
 
     def __post_init__(self) -> None:

@@ -10,7 +10,8 @@ import msgspec
 from msgspec import structs
 
 from meshfold_core.model.route import Route
-from meshfold_core.record_codec import Codec
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
+from meshfold_core.record_codec import FIRST_LEVEL, EarlierShape, VersionedCodec
 from meshfold_mesh.base.producer_keys import TIMES, RunKey, producer_of, run_of, source_key
 from meshfold_mesh.durable.cursor_text import cursor_record, cursor_text, invalid_cursor
 from meshfold_mesh.durable.offset import PassedCount, ReaderOffset, SequenceRanges
@@ -26,7 +27,7 @@ _Clock = Annotated[int, msgspec.Meta(ge=0)]
 _Stamp = Annotated[Stamp, msgspec.Meta(ge=0)]
 
 
-class _Cursor(msgspec.Struct, array_like=True):
+class _CursorOfLevel3(msgspec.Struct, array_like=True):
     """The fields of a `ReaderOffset` of one route."""
 
     route: bytes
@@ -39,13 +40,26 @@ class _Cursor(msgspec.Struct, array_like=True):
     unclaimed: Count
 
 
-_CURSOR: Final = Codec("log.follow_cursor", _Cursor)
+class _Cursor(_CursorOfLevel3):
+    #: see `encode_cursor`
+    backlog_version: _Clock = 0
 
 
-def encode_cursor(route: Route[Any], offset: ReaderOffset, skips_until_ns: int | None = None) -> str:
+_CURSOR: Final = VersionedCodec(
+    "log.follow_cursor",
+    _Cursor,
+    since=CORRECTIONS_LEVEL,
+    earlier=[EarlierShape(FIRST_LEVEL, _CursorOfLevel3)],
+)
+
+
+def encode_cursor(
+    route: Route[Any], offset: ReaderOffset, skips_until_ns: int | None = None, backlog_version: int = 0
+) -> str:
     """Return the cursor of an offset.
 
     :param skips_until_ns: the event time before which the reader still skips events
+    :param backlog_version: while it reads a backlog that has corrections, the highest version of those
     """
     sources = [
         (run_of(source), seen) for source, seen in offset.sources.items() if producer_of(source) != TIMES
@@ -62,12 +76,16 @@ def encode_cursor(route: Route[Any], offset: ReaderOffset, skips_until_ns: int |
         max(0, offset.ahead.get(route.address, 0)),
         offset.rows,
         offset.unclaimed.get(route.address, 0),
+        backlog_version,
     )
-    return cursor_text(_CURSOR.encode(cursor), (route.address, skips_until_ns))
+    level = CORRECTIONS_LEVEL if backlog_version else FIRST_LEVEL
+    return cursor_text(_CURSOR.encode(cursor, level), (route.address, skips_until_ns))
 
 
-def decode_cursor(route: Route[Any], text: str, skips_until_ns: int | None = None) -> ReaderOffset:
-    """Return the offset of a cursor.
+def decode_cursor(
+    route: Route[Any], text: str, skips_until_ns: int | None = None
+) -> tuple[ReaderOffset, int]:
+    """Return the offset of a cursor, and its `backlog_version`.
 
     :raises WiringError: if it is not a cursor of the route with this `skips_until_ns`
     """
@@ -80,7 +98,7 @@ def decode_cursor(route: Route[Any], text: str, skips_until_ns: int | None = Non
             msgspec.convert(structs.astuple(cursor.passed), list[str | Count | list[_Clock] | None])
         except ValueError:
             raise invalid_cursor() from None
-    return ReaderOffset(
+    offset = ReaderOffset(
         cursor.stream_offset,
         cursor.since_ns,
         {source_key(cursor.route, name): SequenceRanges(*seen) for name, seen in cursor.sources.items()},
@@ -89,3 +107,4 @@ def decode_cursor(route: Route[Any], text: str, skips_until_ns: int | None = Non
         ahead={route.address: cursor.ahead} if cursor.ahead else {},
         unclaimed={route.address: cursor.unclaimed} if cursor.unclaimed else {},
     )
+    return offset, cursor.backlog_version

@@ -24,6 +24,7 @@ from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.seeker import has_passed
 from meshfold_mesh.durable.subscriptions.cursor import decode_cursor, encode_cursor
+from meshfold_mesh.durable.subscriptions.versions import CorrectionScan, VersionFilter
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.supersessions import NEVER
 
@@ -45,6 +46,8 @@ class StreamBatch[T]:
     missed: int
     #: whether no later event was stored when these were read
     caught_up: bool
+    #: the corrections since the previous batch that are left out, because the stream has not asked for them
+    skipped_corrections: int = 0
 
 
 class Follower[T]:
@@ -58,19 +61,27 @@ class Follower[T]:
         self._route = route
         self._intake = Intake(route, refusals)
         self._is_shared = is_shared
+        self._scan = CorrectionScan(log, refusals, route)
 
     async def batches(
-        self, start: ParsedPosition, cursor: str | None, *, provisional: bool
+        self, start: ParsedPosition, cursor: str | None, *, provisional: bool, corrections: bool
     ) -> AsyncGenerator[StreamBatch[T]]:
         """See `Node.stream`."""
         route = self._route
         time_ns = start.event_time_ns
-        offset, time_ns = (
-            (await self._start(start), time_ns) if cursor is None else self._resume(cursor, start)
-        )
+        if cursor is None:
+            offset = await self._start(start)
+            until = 0 if start.kind == "now" else None
+        else:
+            offset, until, time_ns = self._resume(cursor, start)
+        skipped: list[Event[T]] = []
+        versions = VersionFilter(has_asked=corrections, on_skipped=skipped.extend)
+        backlog_version = await self._begin_backlog(versions, until)
 
         def next_cursor() -> str:
-            return encode_cursor(route, offset, None if time_ns is None else _as_written(start))
+            return encode_cursor(
+                route, offset, None if time_ns is None else _as_written(start), backlog_version
+            )
 
         yield StreamBatch([], next_cursor(), 0, False)
         missed = 0
@@ -90,16 +101,31 @@ class Follower[T]:
                     events = [event for event in events if event.time >= time_ns]
                     if has_passed(time_ns, reader, is_online=self._log.reachable):
                         time_ns = None
-                if events or offset.missed > missed or (reader.caught_up and not was_caught_up):
+                events = versions.select(events)
+                backlog_version *= not reader.caught_up
+                if events or skipped or offset.missed > missed or (reader.caught_up and not was_caught_up):
                     was_caught_up = reader.caught_up
-                    yield StreamBatch(events, next_cursor(), offset.missed - missed, was_caught_up)
+                    yield StreamBatch(
+                        events, next_cursor(), offset.missed - missed, was_caught_up, len(skipped)
+                    )
                     missed = offset.missed
+                    skipped.clear()
 
-    def _resume(self, cursor: str, start: ParsedPosition) -> tuple[ReaderOffset, int | None]:
-        """Return the offset of a cursor, and the event time if its reader was still skipping events."""
+    async def _begin_backlog(self, versions: VersionFilter, until: int | None) -> int:
+        """Collect the corrections up to a version, or all for None. Return the `backlog_version`."""
+        if until == 0:
+            return 0
+        stored = await self._scan.read(own=self._is_shared)
+        if until is None:
+            until = max((event.version or 1 for event in stored), default=0)
+        versions.begin_backlog([event for event in stored if event.version <= until])
+        return until
+
+    def _resume(self, cursor: str, start: ParsedPosition) -> tuple[ReaderOffset, int, int | None]:
+        """Return the content of a cursor, and the event time if its reader was still skipping events."""
         with contextlib.suppress(WiringError):
-            return decode_cursor(self._route, cursor), None
-        return decode_cursor(self._route, cursor, _as_written(start)), start.event_time_ns
+            return *decode_cursor(self._route, cursor), None
+        return *decode_cursor(self._route, cursor, _as_written(start)), start.event_time_ns
 
     async def _start(self, start: ParsedPosition) -> ReaderOffset:
         if self._is_shared and start.kind == "now":

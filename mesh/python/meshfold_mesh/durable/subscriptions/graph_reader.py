@@ -7,6 +7,7 @@ loop for long, and it waits while a queue is full.
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
+from functools import cached_property
 from operator import attrgetter
 from typing import Final
 
@@ -18,6 +19,7 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.ranges import union
 from meshfold_mesh.durable.reading.log_reader import LogReader
 from meshfold_mesh.durable.reading.seeker import Seeker, has_passed
 from meshfold_mesh.durable.reading.unread_events import (
@@ -27,11 +29,14 @@ from meshfold_mesh.durable.reading.unread_events import (
 )
 from meshfold_mesh.durable.subscriptions.incoming import DurableReader
 from meshfold_mesh.durable.subscriptions.store_order import StoreOrder
+from meshfold_mesh.durable.subscriptions.versions import CorrectionScan, VersionFilter
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
     Gap,
     Report,
+    as_first_versions,
+    batch_corrections,
     batch_times,
     limit_report,
     runs_since,
@@ -221,6 +226,20 @@ class StreamReader(GraphReader):
 
     _reads_progress = False
 
+    @cached_property
+    def _versions(self) -> VersionFilter:
+        """Each stream of the graph decides whether it takes the corrections."""
+        return VersionFilter(has_asked=True)
+
+    def _selected(self, batch: Batch) -> list[tuple[int, int]]:
+        runs = super()._selected(batch)
+        if self._versions.is_empty and not batch_corrections(batch.meta):
+            return runs
+        indices = [at for start, end in runs for at in range(max(start, batch.seen), end)]
+        events = self._versions.select(self._intake.envelopes(batch, indices))
+        numbers = union((event.seq, event.seq) for event in events)
+        return [(first - batch.first_seq, last + 1 - batch.first_seq) for first, last in numbers]
+
     def start(self) -> None:
         """Begin to read."""
         super().start()
@@ -254,6 +273,22 @@ class ReplayReader(StreamReader):
         self._order = order
         order.add(self._has_more)
         set_storage_time(self._graph, None)
+
+    @cached_property
+    def _versions(self) -> VersionFilter:
+        return VersionFilter(has_asked=self.options.corrections)
+
+    async def _read(self) -> None:
+        if self._log_reader is None and self.options.position.kind != "now":
+            scan = CorrectionScan(self._log, self._refusals, self.route)
+            self._versions.begin_backlog(await scan.read(own=True))
+        await super()._read()
+
+    async def _step(self, part: Batch) -> None:
+        if not self.options.corrections and batch_corrections(part.meta):
+            # These are of the backlog. No stream or operator has had their earlier versions.
+            part = replace(part, meta=as_first_versions(part.meta))
+        await super()._step(part)
 
     def _has_more(self) -> bool:
         """Return whether it can deliver more without the broker returning, or the others going first."""

@@ -8,59 +8,48 @@ reader that has asked for it gets. No reader gets a version after a newer one.
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from meshfold_core.bounded_dict import BoundedDict
-from meshfold_core.errors import DecodeError
+from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.model.event import Event
+from meshfold_core.model.keys import FullKey
 from meshfold_core.model.route import Route
-from meshfold_mesh.base.producer_keys import SourceKey
+from meshfold_core.model.versions import CORRECTIONS_LEVEL, reading_of
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.offset import ReaderOffset
-from meshfold_native import batch_corrections, batch_events, correction_indices
+from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_native import batch_corrections, correction_indices
 
-__all__ = ("VERSIONS_MAX", "CorrectionScan", "StoredCorrection", "VersionFilter", "corrections_in")
+__all__ = ("VERSIONS_MAX", "CorrectionScan", "VersionFilter")
 
 #: The corrections that a reader knows at once. It takes further ones of its backlog for second versions.
 VERSIONS_MAX: Final = 200_000
-#: The first format level that has corrections.
-_LEVEL: Final = 5
-
-
-class StoredCorrection(NamedTuple):
-    """A correction without its value."""
-
-    source: SourceKey
-    event: Event[Any]
-
-
-def corrections_in(batch: Batch) -> list[Event[Any]]:
-    """Return the new corrections of a batch, without their values. A malformed batch has none."""
-    if not batch.is_progress and batch.schema_id != SNAPSHOT_SCHEMA:
-        with suppress(DecodeError):
-            if indices := [index for index, _ in batch_corrections(batch.meta) if index >= batch.seen]:
-                source = batch.producer, batch.incarnation
-                return batch_events(batch.route, batch.meta, None, *source, [], None, indices)
-    return []
+#: Seconds without progress after which a scan does without the index.
+INDEX_S: Final = 10.0
 
 
 class CorrectionScan:
     """Collects the stored corrections of a route. Readers that ask at the same time share one pass."""
 
-    def __init__(self, log: DurableLog, route: Route[Any]) -> None:
+    def __init__(self, log: DurableLog, refusals: Refusals, route: Route[Any]) -> None:
         self._log = log
+        self._refusals = refusals
         self._route = route
         self._lock = asyncio.Lock()
         #: a result for each reader that waits
-        self._waiting: list[list[list[StoredCorrection]]] = []
+        self._waiting: list[list[list[Event[Any]]]] = []
 
-    async def read(self, *, own: bool) -> list[StoredCorrection]:
-        """Return them, as far as they can be read now. See `DurableLog.scan`."""
-        if self._log.format_level < _LEVEL:
+    async def read(self, *, own: bool) -> list[Event[Any]]:
+        """Return them without their values, as far as they can be read now. See `DurableLog.scan`."""
+        if self._log.format_level < CORRECTIONS_LEVEL:
             return []
-        result: list[list[StoredCorrection]] = []
+        result: list[list[Event[Any]]] = []
         self._waiting.append(result)
         async with self._lock:
             if not result:
@@ -69,20 +58,41 @@ class CorrectionScan:
                     self._waiting.pop().append(stored)
         return result[0]
 
-    async def _read(self, *, own: bool) -> list[StoredCorrection]:
-        stored: list[StoredCorrection] = []
+    async def _read(self, *, own: bool) -> list[Event[Any]]:
+        log = self._log
+        route = self._route
+        intake = Intake(route, self._refusals)
+        stored: list[Event[Any]] = []
 
         def take(batch: Batch) -> None:
-            if len(stored) < VERSIONS_MAX:
-                stored.extend(StoredCorrection(batch.source, event) for event in corrections_in(batch))
+            if len(stored) < VERSIONS_MAX and not batch.is_progress and batch.schema_id != SNAPSHOT_SCHEMA:
+                with suppress(DecodeError):
+                    if indices := [at for at, _ in batch_corrections(batch.meta) if at >= batch.seen]:
+                        stored.extend(intake.envelopes(batch, indices))
 
-        await self._log.scan([self._route], ReaderOffset(), take, own=own)
+        # The index does not know the rows that wait in an outbox.
+        has_outbox = own and any(route.addr.covers(rows.address) for rows in log.outboxes.readable)
+        if log.policy_sync.is_online and not (route.local or has_outbox):
+            with suppress(MeshfoldError):
+                await self._read_indexed(take)
+                return stored
+        await log.scan([route], ReaderOffset(), take, own=own)
         return stored
 
+    async def _read_indexed(self, take: Callable[[Batch], None]) -> None:
+        scanner = Scanner(self._log, self._refusals, self._route, INDEX_S)
 
-def _reading_of(event: Event[Any]) -> tuple[bytes, str]:
-    """A writer can name any id, so only the events of one route are versions of each other."""
-    return event.route.addr.tag, event.replaces or event.id
+        async def query() -> None:
+            if (index := await scanner.index()) is None:
+                return
+            await index.load(scanner.on_progress)
+            plan = index.plan([block for block in index.blocks if block.summary.corrections])
+            settings = ReaderSettings(payloads=False, counts_rejections=False, selection=(None, None, None))
+            async with scanner.read(index, plan, ReaderOffset(), settings) as batches:
+                async for batch in batches:
+                    take(batch)
+
+        await scanner.run(query)
 
 
 class VersionFilter:
@@ -96,7 +106,7 @@ class VersionFilter:
         self._has_asked = has_asked
         self._on_skipped = on_skipped
         #: the newest known version and its id
-        self._newest = BoundedDict[tuple[bytes, str], tuple[int, str]](VERSIONS_MAX)
+        self._newest = BoundedDict[tuple[str, FullKey, int], tuple[int, str]](VERSIONS_MAX)
         #: the latest event time among them, or None if there are none
         self._until_ns: int | None = None
         #: for the id of each correction in the backlog: whether the reader gets it, if it is current
@@ -106,7 +116,7 @@ class VersionFilter:
         """Drop the versions before these from now on."""
         for event in corrections:
             if event.replaces is not None and not self.is_outdated(event):
-                self._newest[_reading_of(event)] = event.version, event.id
+                self._newest[reading_of(event)] = event.version, event.id
                 self._until_ns = event.time if self._until_ns is None else max(self._until_ns, event.time)
 
     def begin_backlog(self, corrections: Sequence[Event[Any]], *, with_withdrawals: bool = False) -> None:
@@ -114,17 +124,22 @@ class VersionFilter:
         self.learn(corrections)
         self._backlog = {event.id: with_withdrawals or not event.withdrawn for event in corrections}
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether `select` returns all first versions."""
+        return self._until_ns is None
+
     def is_outdated(self, event: Event[Any]) -> bool:
         """Return whether a newer version is known."""
         if self._until_ns is None or event.time > self._until_ns:
             return False
-        newest = self._newest.get(_reading_of(event))
+        newest = self._newest.get(reading_of(event))
         return newest is not None and (event.version, event.id) < newest
 
     def select(self, events: list[Event[Any]]) -> list[Event[Any]]:
         """Return those of the next events that the reader gets."""
         if not correction_indices(events):
-            if self._until_ns is None:
+            if self.is_empty:
                 return events
             return [event for event in events if not self.is_outdated(event)]
         selected: list[Event[Any]] = []
