@@ -61,6 +61,7 @@ mod path;
 mod placeholders;
 mod rank;
 mod remote;
+mod repairs;
 mod revise;
 mod routes;
 mod run;
@@ -354,6 +355,8 @@ pub struct Engine {
     needs_gaps: bool,
     /// The gaps that have passed the boundary of a cycle since the last input.
     cycled_gaps: event_time::CycledGaps,
+    /// The outputs that the caller repairs. None if it takes no invalidations.
+    repaired: Option<std::collections::BTreeSet<usize>>,
     /// Routes whose rank increased, but whose readers still have the old rank.
     raised: Vec<usize>,
     /// Credit spent by events in the input queue.
@@ -417,6 +420,7 @@ impl Engine {
             has_watermarks: false,
             needs_gaps: false,
             cycled_gaps: event_time::CycledGaps::new(),
+            repaired: None,
             raised: Vec::new(),
             reserved: HashMap::new(),
             turn_reserved: None,

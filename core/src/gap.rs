@@ -81,6 +81,26 @@ impl Scope {
         }
     }
 
+    /// Whether a full key may be one of its keys.
+    pub(crate) fn has(&self, full: &FullKey) -> bool {
+        match self {
+            Self::Key(own) => own == full,
+            Self::Device(own) => key::device(full.as_deref())
+                .and_then(|device| device.strip_prefix(&**own))
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
+            Self::Writer | Self::All => true,
+        }
+    }
+
+    /// Return it for items that do not name their writers.
+    pub(crate) fn without_writer(self) -> Self {
+        if self == Self::Writer {
+            Self::All
+        } else {
+            self
+        }
+    }
+
     /// Return a scope that includes both.
     pub(crate) fn with(&self, other: &Self) -> Self {
         match self.device() {
@@ -109,6 +129,9 @@ pub struct Gap {
     pub is_filled: bool,
     /// The producer at the start of the chain of stages, for messages. In a report, it is only a claim of the writer.
     pub root: Tag,
+    /// Whether it is also an invalidation, so that it does not apply to the outputs which are repaired.
+    #[serde(skip)]
+    pub is_repaired: bool,
 }
 
 impl Gap {
@@ -127,6 +150,7 @@ impl Gap {
             until,
             is_filled: false,
             root: Tag::default(),
+            is_repaired: false,
         }
     }
 
@@ -146,6 +170,26 @@ impl Gap {
         self.since <= last && first <= self.until
     }
 
+    /// Return the times for which it differs from the gap that was `known` by its id.
+    pub(crate) fn changes(&self, known: Option<&Self>) -> Vec<(i64, i64)> {
+        let mut ranges = match known {
+            Some(old) if self.is_filled => vec![(old.since, old.until)],
+            Some(old) if old.scope == self.scope => vec![
+                (
+                    old.since.min(self.since),
+                    old.since.max(self.since).saturating_sub(1),
+                ),
+                (
+                    old.until.min(self.until).saturating_add(1),
+                    old.until.max(self.until),
+                ),
+            ],
+            _ => vec![(self.since, self.until)],
+        };
+        ranges.retain(|(since, until)| since <= until && *until >= TIMES.0 && *since <= TIMES.1);
+        ranges
+    }
+
     /// Move its times back to `last` if they are later.
     pub(crate) fn end_at(&mut self, last: i64) {
         (self.since, self.until) = (self.since.min(last), self.until.min(last));
@@ -162,6 +206,7 @@ impl Gap {
     pub fn include(&mut self, other: &Self) {
         self.id = mix(mix(self.id) ^ other.id);
         self.cause = self.cause.max(other.cause);
+        self.is_repaired &= other.is_repaired;
         self.scope = self.scope.with(&other.scope);
         (self.since, self.until) = (self.since.min(other.since), self.until.max(other.until));
     }

@@ -13,6 +13,7 @@ use crate::gap::Cause;
 use crate::hash::digest;
 use crate::item::{Position, Record};
 use crate::operator::input_gaps::InputGaps;
+use crate::operator::invalid::{LateSignal, Repaired};
 use crate::operator::progress_tracker::ProgressTracker;
 use crate::operator::traits::{Drops, Expiry, Flow, Keeps, Keying, Traits, Updates, Values};
 use crate::operator::watermark::Beat;
@@ -115,6 +116,7 @@ pub(crate) struct Stage {
     pub(crate) gaps: InputGaps,
     /// Whether it or a later stage has to know of the items for which it fails.
     pub(crate) wants_gaps: bool,
+    pub(crate) repaired: Repaired,
     /// How often the later stages want to hear of progress.
     later: Option<Beat>,
     /// Watches the items that enter it, if it may drop those of which a later stage would learn the time.
@@ -327,7 +329,7 @@ impl Node {
     }
 
     /// Tell each stage what the later ones need. `beat_of` returns that for the readers of a route.
-    pub(crate) fn connect(&mut self, beat_of: impl Fn(usize) -> Option<Beat>) {
+    pub(crate) fn connect(&mut self, id: u32, beat_of: impl Fn(usize) -> Option<Beat>) {
         let blocks = self.blocks_progress;
         let beat_of = |route| beat_of(route).map(|beat| if blocks { Beat::NEVER } else { beat });
         let (mut beat, mut takes_provisional) = match self.sink {
@@ -337,7 +339,7 @@ impl Node {
         self.sink_beat = beat;
         // Other stages may be added and removed without a loss of state.
         let mut number = 0_u8;
-        for stage in self.stages.iter_mut().rev() {
+        for (place, stage) in self.stages.iter_mut().enumerate().rev() {
             number += u8::from(stage.traits.flow == Flow::Take);
             if stage.traits.has_side_results {
                 let sides = self.sides.iter().filter_map(|side| beat_of(side.2));
@@ -348,6 +350,10 @@ impl Node {
                     stage: digest(&[self.name.as_bytes(), &[number]]),
                     beat,
                     takes_provisional,
+                    signal: LateSignal {
+                        place: (id, place),
+                        repaired: stage.repaired,
+                    },
                 });
             }
             stage.later = beat;
@@ -445,6 +451,7 @@ impl Stage {
             gaps: InputGaps::new(&traits, is_inbox),
             traits,
             wants_gaps: false,
+            repaired: Repaired::Off,
             later: None,
             progress_tracker: None,
         })
@@ -476,6 +483,9 @@ impl Stage {
             return Hop::Stop;
         }
         if let News::Gap(gap) = &mut progress.news {
+            if gap.is_repaired && self.repaired == Repaired::All {
+                return Hop::Stop;
+            }
             // A rebuilt filter, such as `deadband`, takes a key without retained events for a new one.
             let is_recorded = if gap.cause == Cause::Rebuild && progress.origin.is_local() {
                 self.traits.keeps != Keeps::Previous

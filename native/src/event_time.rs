@@ -24,7 +24,11 @@ use crate::reports::Gap;
 use crate::route::RouteBase;
 
 /// Act on the engine between turns, at the present time.
-fn act<T>(py: Python<'_>, graph: &GraphBase, on: impl FnOnce(&mut Engine) -> T) -> PyResult<T> {
+pub(crate) fn act<T>(
+    py: Python<'_>,
+    graph: &GraphBase,
+    on: impl FnOnce(&mut Engine) -> T,
+) -> PyResult<T> {
     graph.between_turns(py, || {
         let now = graph.clock.now(py)?;
         let engine = &mut graph.state().engine;

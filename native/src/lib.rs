@@ -43,6 +43,7 @@ mod publish;
 mod queue;
 mod reading;
 mod records;
+mod repairs;
 mod replay;
 mod reports;
 mod retained;
@@ -115,6 +116,11 @@ mod meshfold_native {
         preload_table, producer_faults, progress_interval, push_live_loss, push_progress,
         push_rebuild_gap, set_batch_origins, set_rebuilt_since, set_replay_time, set_storage_time,
         shed_state, take_gaps, take_given_times, take_progress, waiting_origins, wants_progress,
+    };
+    #[pymodule_export]
+    use crate::repairs::{
+        StageReach, begin_batch_run, correct_table, final_times, observed_items,
+        set_repaired_outputs, take_batch_failures, take_invalid,
     };
     #[pymodule_export]
     use crate::reports::{Gap, Report, event_gap, has_stopped, replayed_since, report_gaps};

@@ -37,6 +37,7 @@ impl Engine {
     #[cold]
     fn connect_stages(&mut self) {
         self.settle_ranks();
+        self.assign_repairs();
         let boundaries = self.nodes.iter().filter(|(_, node)| node.boundary);
         let cyclic = self.cyclic_nodes(boundaries.map(|(id, _)| *id).collect());
         for (id, node) in &mut self.nodes {
@@ -58,7 +59,7 @@ impl Engine {
                     has_changed |= beat != known;
                     self.routes[at].beat = beat;
                 } else if let Some(node) = self.nodes.get_mut(&(at as u32)) {
-                    node.connect(|route| self.routes[route].beat);
+                    node.connect(at as u32, |route| self.routes[route].beat);
                 }
             }
         }
@@ -166,6 +167,11 @@ impl Engine {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
+        if let (News::Gap(gap), 1) = (&progress.news, port)
+            && let Some(operator) = node.operator(stage).filter(|_| self.repaired.is_some())
+        {
+            operator.on_table_gap(progress.origin.writer(), gap, &mut self.out);
+        }
         while let Some(at) = node.stages.get_mut(stage) {
             match at.hop(port, &mut progress, &self.out) {
                 Hop::Next => (stage, port) = (stage + 1, 0),
@@ -297,7 +303,30 @@ impl Engine {
 
     /// Give the lookups in a route stored versions of their table, ahead of a replay. Returns whether there are any lookups.
     pub fn preload_table(&mut self, route: usize, events: &[&Event]) -> bool {
-        let (mut has_lookups, codec) = (false, self.routes[route].codec);
+        let lookups = self.lookups_in(route);
+        for &(id, stage) in &lookups {
+            for event in (events.iter()).filter(|it| !it.is_provisional && !it.is_withdrawal()) {
+                let item = self.version_of(route, event);
+                if let Some(lookup) = self.nodes.get_mut(&id).and_then(|it| it.operator(stage)) {
+                    lookup.preload(item);
+                }
+            }
+        }
+        !lookups.is_empty()
+    }
+
+    /// Return an event of a table as an item. It has the id of its first version, by which a revision finds it.
+    pub(super) fn version_of(&self, route: usize, event: &Event) -> Item {
+        let mut item = Item::enter(event, Value::of(event, self.routes[route].codec, route), 0);
+        item.origin = Origin::of_remote(event);
+        if event.version().is_some() {
+            (item.id, item.lineage.parents) = (event.first_id(), vec![event.id().range()]);
+        }
+        item
+    }
+
+    /// Return the stages whose table is a route.
+    pub(super) fn lookups_in(&self, route: usize) -> Vec<(u32, usize)> {
         // The port of an actor has a route of its own, to which the table is forwarded.
         let mut routes = vec![route];
         let mut edges = Vec::new();
@@ -311,24 +340,15 @@ impl Engine {
                 }
             }
         }
-        for edge in &edges {
-            if let Kind::Port(id, stage, 1, _) = self.edges[edge].kind
-                && let Some(node) = self.nodes.get_mut(&id)
-                && node
-                    .stages
-                    .get(stage)
-                    .is_some_and(|it| it.traits.keeps == Keeps::Table)
-                && let Some(operator) = node.operator(stage)
-            {
-                has_lookups = true;
-                for event in events.iter().filter(|event| !event.is_provisional) {
-                    let mut item = Item::enter(event, Value::of(event, codec, route), 0);
-                    item.origin = Origin::of_remote(event);
-                    operator.preload(item);
-                }
-            }
-        }
-        has_lookups
+        let ports = edges.iter().filter_map(|edge| match self.edges[edge].kind {
+            Kind::Port(id, stage, 1, _) => Some((id, stage)),
+            _ => None,
+        });
+        let is_lookup = |at: &_| {
+            self.traits_of(*at)
+                .is_some_and(|it| it.keeps == Keeps::Table)
+        };
+        ports.filter(is_lookup).collect()
     }
 
     /// Let the gaps that end up to a time taint no further state.
@@ -503,7 +523,12 @@ impl Engine {
         has_shed
     }
 
-    fn act_on(&mut self, id: u32, stage: usize, act: impl FnOnce(&mut dyn Operator, &mut Out)) {
+    pub(super) fn act_on(
+        &mut self,
+        id: u32,
+        stage: usize,
+        act: impl FnOnce(&mut dyn Operator, &mut Out),
+    ) {
         self.settle_leads();
         if let Some(node) = self.nodes.get_mut(&id) {
             node.entered = EventId::default();

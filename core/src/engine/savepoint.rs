@@ -21,6 +21,7 @@ use crate::encoding::BuildError;
 use crate::event::Event;
 use crate::operator::ResultOf;
 use crate::operator::progress_tracker::ProgressTracker;
+use crate::origin::WriterId;
 use crate::registry::DROP_REASONS;
 
 /// The id by which `TurnAction::Ready` says that something has changed outside of a step. No edge or node has it.
@@ -169,6 +170,9 @@ impl Engine {
         why: &str,
         result: Option<ResultOf>,
     ) {
+        if let Some(stage) = stage.filter(|_| self.out.batch.is_some()) {
+            self.record_batch_failure((id, stage), why);
+        }
         let supervision = self.supervision.as_ref();
         let Some(supervision) = supervision.filter(|it| !it.exempt.contains(&id)) else {
             return;
@@ -191,6 +195,10 @@ impl Engine {
 
     /// Record a failure that the caller has seen in this turn: that of an observer, or of a tick.
     pub fn fail_step(&mut self, id: u32, why: &str, result: Option<ResultOf>) {
+        if let Some((key, time)) = result.clone().filter(|_| self.out.batch.is_some()) {
+            // No step is undone, after which the event would be a gap.
+            self.pass_failure(id, (0, 0), &(WriterId::default(), key, time));
+        }
         self.record_failure(id, Some(AT_END), why, result);
     }
 
@@ -222,6 +230,7 @@ impl Engine {
             });
         }
         self.routes.savepoint();
+        self.out.invalid.savepoint();
         self.tracer.savepoint();
         let mut savepoint = Savepoint {
             gaps: self.out.gaps.len(),
@@ -278,6 +287,7 @@ impl Engine {
         self.cycled_gaps.clear();
         self.routes.roll_back();
         self.out.gaps.truncate(savepoint.gaps);
+        self.out.invalid.roll_back();
         self.tracer.savepoint();
         for (id, added) in savepoint.taps {
             if let Some(ring) = self.ring(id) {

@@ -12,9 +12,10 @@ use crate::event::{Event, EventId};
 use crate::item::Item;
 use crate::lightweight_event::LightweightEvent;
 use crate::node::{Node, Run, Sink};
+use crate::operator::batch_run::BATCH_PRODUCER;
 use crate::operator::inputs::Inputs;
 use crate::operator::{Emitted, FEEDBACK, Fate, MAIN, Move, Out, RESUME};
-use crate::origin::AHEAD;
+use crate::origin::{AHEAD, OriginId};
 use crate::payload::Payload;
 use crate::progress::{Progress, is_ahead};
 use crate::registry::DropReason;
@@ -252,7 +253,10 @@ impl Engine {
     #[inline]
     pub(super) fn hand_out(&mut self, route: usize, event: &Arc<Event>) {
         self.now = self.now.max(event.ingest);
-        if event.revision.is_some() && (event.seq_link == 0 || event.is_correction()) {
+        if event.revision.is_some()
+            && (event.seq_link == 0 || event.is_correction())
+            && self.out.batch.is_none()
+        {
             return self.hand_out_revision(route, event);
         }
         let r = &mut self.routes[route];
@@ -747,7 +751,9 @@ impl Engine {
 /// Adjust the origin of an event of another producer to how the graph has received it.
 #[inline]
 pub(super) fn enter_remote(item: &mut Item, out: &Out) {
-    if out.is_live || !out.gets_reports {
+    if out.batch.is_some() {
+        item.origin = OriginId::remote(BATCH_PRODUCER, BATCH_PRODUCER, 0).into();
+    } else if out.is_live || !out.gets_reports {
         item.origin.make_implicit();
         item.origin.epoch = 0;
     } else if out.is_durable() && is_ahead(item.time, &item.origin, out.storage_time()) {

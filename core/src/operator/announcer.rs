@@ -69,7 +69,7 @@ pub struct Announcer {
 
 pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
     let mut watermarks = Watermarks::new(Clock::compile(&TimeSettings::default())?);
-    watermarks.lead(0, Some(BEAT));
+    watermarks.announce(BEAT);
     Ok(Box::new(Announcer {
         watermarks,
         step: Vec::new(),

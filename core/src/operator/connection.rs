@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::reach::Reach;
 use super::traits::{Keeps, Traits, Updates, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::event::EventId;
@@ -53,6 +54,7 @@ impl Connection {
 impl Operator for Connection {
     fn traits(&self) -> Traits {
         Traits {
+            reach: Reach::instant_if(self.settings.overflow.keeps()),
             sides: &["out"],
             takes_events: true,
             boundary: true,

@@ -11,13 +11,16 @@ pub(super) mod delay;
 use serde::{Deserialize, Serialize};
 
 use self::delay::Delays;
+use super::invalid::FinalTimes;
 use super::keyed::{Key, Keyed, keys_default};
+use super::reach::{Bounds, Memory, Order, Reach};
 use super::traits::{Keeps, Traits, Use, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
+use crate::gap::{Cause, Scope};
 use crate::origin::{BOUNDED, DERIVED, EXPLICIT, SHARED};
-use crate::progress::{News, Progress};
+use crate::progress::{News, Progress, SKEW_MAX};
 use crate::registry::{
     DELIVERY_COALESCED, DELIVERY_SAMPLED, DropReason, STATE_EARLY, STATE_PARTIAL,
 };
@@ -116,6 +119,12 @@ impl EventPace {
         self.watermarks.record_publication(&mut item, time, out);
         self.watermarks.advance(&arrival, out);
         self.end_due(item.ingest, out);
+        if self.watermarks.signal.has_repairs() && self.is_out_of_order(&key, time, out) {
+            return self.leave_to_repair(&key, &item, out);
+        }
+        if matches!(self.kind, Kind::Coalesce | Kind::Throttle) {
+            out.observe(self.watermarks.signal.place, &key, time);
+        }
         // An item from long before the period ends it, too, so that one wrong date does not silence a key.
         let is_outside =
             |period: &Period| time > period.last || time < period.first.saturating_sub(self.ns);
@@ -167,7 +176,12 @@ impl EventPace {
                 out.drop(DropReason::Sampled, &item);
             }
             (kind, old) => {
-                if let Some(old) = old {
+                if let Some(mut old) = old {
+                    if self.watermarks.signal.has_repairs() && time < old.time {
+                        std::mem::swap(&mut old, &mut item);
+                        out.hold(&old);
+                        out.release(&item);
+                    }
                     let (reason, taints) = match kind {
                         Kind::Coalesce => (
                             DropReason::Coalesced,
@@ -183,6 +197,41 @@ impl EventPace {
             }
         }
         self.watermarks.schedule(&key, last);
+    }
+
+    /// Whether an item could change the result of an earlier period than the present one of its key.
+    fn is_out_of_order(&self, key: &Key, time: i64, out: &Out) -> bool {
+        let period = self.periods.get(key).map(|known| &known.state);
+        let credible = period.filter(|it| it.first <= out.arrival().saturating_add(SKEW_MAX));
+        // Any earlier item within the delay of `debounce` is superseded.
+        let earlier = if self.kind == Kind::Debounce {
+            self.ns - 1
+        } else {
+            0
+        };
+        time <= self.watermarks.closed_of(key)
+            || credible.is_some_and(|it| time < it.first.saturating_sub(earlier))
+    }
+
+    #[cold]
+    fn leave_to_repair(&mut self, key: &Key, item: &Item, out: &mut Out) {
+        (self.watermarks).lose_item(Cause::Late, key, item, item.time, out);
+        if self.watermarks.signal.loses_items() {
+            out.drop(DropReason::Late, item);
+        }
+    }
+
+    fn reach(&self) -> Reach {
+        let (ns, is_throttle) = (self.ns, self.kind == Kind::Throttle);
+        let mut bounds = Bounds::near(if is_throttle { 0 } else { ns - 1 }, ns - 1);
+        bounds.needs_order = true;
+        if !is_throttle {
+            bounds.order = Order::ByKey;
+        }
+        if is_throttle || self.kind == Kind::Coalesce {
+            bounds.memory = Memory::UntilPause { ns };
+        }
+        Reach::Bounded(bounds)
     }
 
     /// Record the time of an item. Returns since when the periods of its key may be shifted, if they still are.
@@ -236,6 +285,11 @@ impl EventPace {
         }
         if end == End::Passed {
             self.watermarks.record_timer(key, period.last);
+        }
+        if self.watermarks.signal.has_repairs()
+            && period.first <= out.arrival().saturating_add(SKEW_MAX)
+        {
+            self.watermarks.finalize(key, period.last);
         }
         let Some(mut item) = period.item else {
             if period.lost != 0 {
@@ -291,6 +345,7 @@ impl Operator for EventPace {
         let ns = self.ns;
         match &self.rules {
             Rules::Pace(by_clock) => Traits {
+                reach: self.reach(),
                 collects: self.kind != Kind::Throttle,
                 timed: by_clock.traits().timed,
                 ..Traits::on_event_time(Keeps::Period { ns }, Values::Input)
@@ -309,7 +364,11 @@ impl Operator for EventPace {
     }
 
     fn lead(&mut self, lead: Lead) {
-        self.watermarks.lead(lead.stage, lead.beat);
+        self.watermarks.lead(lead);
+    }
+
+    fn seal(&mut self, scope: &Scope, out: &Out) -> Option<FinalTimes> {
+        Some(self.watermarks.seal(scope, out))
     }
 
     fn accept_gaps(&mut self, until: i64) {

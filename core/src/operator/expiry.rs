@@ -6,6 +6,7 @@
 use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed, keys_default};
+use super::reach::Reach;
 use super::traits::{Expiry, Flow, Traits};
 use super::watermark::{self, Beat, Clock, TimeSettings, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
@@ -97,6 +98,7 @@ impl Operator for Expiring {
     fn traits(&self) -> Traits {
         Traits {
             expiry: Expiry::Active,
+            reach: Reach::Unbounded,
             ..self.traits.clone()
         }
     }
@@ -116,6 +118,10 @@ impl Operator for Expiring {
 
     fn preload(&mut self, item: Item) {
         self.stage.preload(item);
+    }
+
+    fn correct(&mut self, item: Item, is_withdrawn: bool, out: &mut Out) {
+        self.stage.correct(item, is_withdrawn, out);
     }
 
     fn waiting_for(&self, now: i64) -> Vec<watermark::Waiting> {

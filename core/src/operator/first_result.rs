@@ -1,12 +1,13 @@
 //! `first_result` and `final_result`: choose one update of each result of a window for the stages that follow.
 
 use super::keyed::{Key, Keyed, keys_default};
+use super::reach::Reach;
 use super::sorted::Sorted;
 use super::traits::{Keeps, Traits, Updates, Values};
 use super::watermark::{self, Beat, Clock, PASS_STEP_MAX, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
-use crate::gap::{Gap, Scope};
+use crate::gap::Gap;
 use crate::hash::digest;
 use crate::origin::{Origin, OriginId};
 use crate::progress::{News, Progress};
@@ -105,6 +106,7 @@ impl Operator for First {
     fn traits(&self) -> Traits {
         Traits {
             updates: Updates::Choose,
+            reach: Reach::Closed,
             ..Traits::on_event_time(Keeps::Progress, Values::Input)
         }
     }
@@ -138,13 +140,8 @@ impl Operator for First {
     fn on_progress(&mut self, port: usize, mut progress: Progress, out: &mut Out) {
         if let News::Gap(gap) = &progress.news {
             // The results no longer name the writer.
-            let scope = if gap.scope == Scope::Writer {
-                Scope::All
-            } else {
-                gap.scope.clone()
-            };
             let news = News::Gap(Gap {
-                scope,
+                scope: gap.scope.clone().without_writer(),
                 ..gap.clone()
             });
             out.progress(Progress { news, ..progress });

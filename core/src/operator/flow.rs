@@ -5,7 +5,7 @@ use crate::expr::Expr;
 use crate::gap::{Cause, Gap, Scope};
 use crate::hash::digest;
 use crate::key;
-use crate::origin::{AHEAD, BOUNDED, NONE, Origin, OriginId, WriterId};
+use crate::origin::{AHEAD, BOUNDED, EXPLICIT, NONE, Origin, OriginId, WriterId};
 use crate::outage::Outage;
 use crate::progress::News;
 use crate::value::Value;
@@ -64,6 +64,8 @@ impl Flow {
     pub(crate) fn enter(self, item: &mut Record, out: &Out) {
         match self {
             Self::Pass | Self::Take => {}
+            Self::Retime | Self::Merge if out.batch.is_some() => item.origin.flags |= EXPLICIT,
+            Self::Fork | Self::Delay if out.batch.is_some() => {}
             Self::Fork if item.origin.has(BOUNDED) || item.origin.is_held() => {}
             Self::Fork => item.origin.make_implicit(),
             Self::Delay if !out.is_durable() => item.origin.make_implicit(),

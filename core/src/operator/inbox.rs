@@ -550,6 +550,7 @@ impl Operator for Inbox {
         // `InputGaps` adds the state of the actor to the gaps of the tick, because it may begin with any tick.
         Traits {
             keeps: Keeps::Clocked,
+            reach: super::reach::Reach::Unbounded,
             sides: &OUTPUTS[..self.settings.outputs.len()],
             keying: vec![Keying::PerDevice; tick.ports.len()],
             drops: Drops::ByValue,

@@ -42,9 +42,7 @@ impl Row {
         match &self.gap.scope {
             Scope::All => true,
             Scope::Key(own) => key::covering(key).any(|wider| wider == *own),
-            Scope::Device(own) => key::device(key.as_deref())
-                .and_then(|device| device.strip_prefix(&**own))
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
+            Scope::Device(_) => self.gap.scope.has(key),
             Scope::Writer => {
                 known.is_none_or(|it| it.origin.has(SHARED) || it.origin.ids().any(is_writer))
             }

@@ -18,8 +18,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::compute::Keys;
+use super::invalid::FinalTimes;
 use super::keyed::{Key, Keyed, Undone, keys_default};
 use super::producers::{ProducerFault, Usage, of_heaviest, party_of};
+use super::reach::{Bounds, Order, Reach};
 use super::sorted::Sorted;
 use super::traits::{Keeps, Keying, Traits, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
@@ -27,7 +29,7 @@ use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
 use crate::event::EventId;
 use crate::format_level::FormatLevel;
-use crate::gap::Cause;
+use crate::gap::{Cause, Scope};
 use crate::key;
 use crate::origin::{Origin, SHARED};
 use crate::progress::Progress;
@@ -149,6 +151,7 @@ pub(super) fn build(with: &Config, is_left: bool) -> Result<Box<dyn Operator>, B
     clock.beat = Beat::within(within).delayed(-1);
     let wait = if is_left { after } else { 0 };
     clock.delay = clock.grace.saturating_add(wait);
+    clock.tolerance = if is_left { 0 } else { within };
     (clock.waits_for_unread, clock.lookback) = (true, within.saturating_mul(3));
     let mut watermarks = Watermarks::new(clock);
     watermarks.widen =
@@ -205,7 +208,9 @@ impl Interval {
             self.state.late += 1;
             self.watermarks
                 .lose_item(Cause::Late, &key, &item, time, out);
-            reject(port, item, DropReason::Late, out);
+            if self.watermarks.signal.loses_items() {
+                reject(port, item, DropReason::Late, out);
+            }
         } else if item.edge != 0 && self.index.ids.contains(&(port, item.id)) {
             self.state.duplicates += 1;
             out.drop(DropReason::Coalesced, &item);
@@ -286,9 +291,8 @@ impl Interval {
         }
     }
 
-    /// Return how far an item may be behind the watermark, besides `grace`.
     fn tolerance(&self) -> i64 {
-        if self.is_left { 0 } else { self.within }
+        self.watermarks.clock.tolerance
     }
 
     /// Return a bound for the times of the matches of a stored item.
@@ -333,6 +337,9 @@ impl Interval {
         let from = (key.1, 1 - port, time.saturating_sub(from), 0);
         let to = (key.1, 1 - port, time.saturating_add(to), u64::MAX);
         let mut has_met = false;
+        // A repair must give a pair of a cross join the same key, whichever item has arrived last.
+        let has_fixed_key =
+            self.unsafe_cross && (self.watermarks.signal.has_repairs() || out.batch.is_some());
         for (place, other) in self.kept.range(from..=to) {
             has_met = true;
             if let Some(origin) = self.unmatched.remove(&place) {
@@ -341,6 +348,9 @@ impl Interval {
             let mut made = item.clone().made();
             made.time = time.max(place.2);
             made.also(other);
+            if has_fixed_key && (place.2, place.1) > (time, port) {
+                made.key.clone_from(&other.key);
+            }
             let (left, right) = if port == 0 {
                 (item, other)
             } else {
@@ -466,7 +476,10 @@ impl Operator for Interval {
             is_left,
         };
         let ports = 2 + usize::from(self.watermarks.clock.watermark);
+        let mut bounds = Bounds::near(if is_left { after } else { 0 }, self.within);
+        (bounds.order, bounds.ports) = (if is_left { Order::Any } else { Order::Kept }, 2);
         Traits {
+            reach: Reach::Bounded(bounds),
             ports: &["left", "right", "watermark"][..ports],
             sides: &["late_left", "late_right"],
             keying: if self.unsafe_cross {
@@ -489,7 +502,15 @@ impl Operator for Interval {
     }
 
     fn lead(&mut self, lead: Lead) {
-        self.watermarks.lead(lead.stage, lead.beat);
+        self.watermarks.lead(lead);
+    }
+
+    fn seal(&mut self, scope: &Scope, out: &Out) -> Option<FinalTimes> {
+        if self.unsafe_cross {
+            let only = self.watermarks.seal(&Scope::Key(None), out);
+            return Some(FinalTimes::all(only.others));
+        }
+        Some(self.watermarks.seal(scope, out))
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {

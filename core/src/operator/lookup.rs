@@ -9,21 +9,24 @@ use serde_json::Value as Config;
 
 use super::compute::Keys;
 use super::gaps::Source;
+use super::invalid::LateSignal;
 use super::join::{SIDES, combine};
 use super::keyed::{Key, keys_default};
 use super::lookup_wait::WaitingItems;
+use super::reach::{Bounds, Memory, Order, Reach};
 use super::stored_versions::StoredVersions;
 use super::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Keying, Traits, Updates, Values};
-use super::versions::{Version, Versions};
+use super::versions::{Uses, Version, Versions};
 use super::watermark::{self, Beat, Waiting};
 use super::window::ITEMS_DEFAULT;
 use super::{
     BuildError, Chunk, Column, Item, Lead, Operator, Out, Ran, StateGaps, Table, config, load, save,
 };
 use crate::format_level::FormatLevel;
-use crate::gap::Cause;
+use crate::gap::{Cause, Gap, Scope};
 use crate::key::covering;
-use crate::progress::Progress;
+use crate::origin::WriterId;
+use crate::progress::{News, Progress};
 use crate::registry::{DELIVERY_DROPPED, DET_EXTERNAL_LOOKUP, DropReason, STATE_PARTIAL};
 use crate::value::Value;
 
@@ -77,6 +80,7 @@ struct Lookup {
     waiting: Option<WaitingItems>,
     /// Numbers the versions and the waiting items.
     counter: u64,
+    signal: LateSignal,
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -95,6 +99,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         waiting: settings.wait.map(waiting).transpose()?,
         stored: StoredVersions::default(),
         counter: 0,
+        signal: LateSignal::default(),
         settings,
     }))
 }
@@ -189,9 +194,10 @@ impl Lookup {
                 Some(Version::Found(right)) => right.clone(),
                 // The item would have waited for this version.
                 Some(Version::Later(right)) if self.waiting.is_some() && !is_tombstone(right) => {
+                    out.observe(self.signal.place, &None, item.time);
                     right.clone()
                 }
-                Some(Version::Gone) => return self.lose(DropReason::Late, Cause::Late, &item, out),
+                Some(Version::Gone) => return self.lose_late(&item, out),
                 None if self.table.rows.has_lost(&key) => {
                     taints = DELIVERY_DROPPED | STATE_PARTIAL;
                     break;
@@ -207,6 +213,7 @@ impl Lookup {
                 return self.emit(&item, Some(&right), 0, false, out);
             }
         }
+        out.observe(self.signal.place, &None, item.time);
         if let (Some(waiting), Some(arrival)) = (&mut self.waiting, arrival) {
             if waiting.len() >= ITEMS_DEFAULT {
                 waiting.shed(out);
@@ -236,19 +243,88 @@ impl Lookup {
         }
     }
 
+    /// Report an item whose version is gone.
+    #[cold]
+    fn lose_late(&mut self, item: &Item, out: &mut Out) {
+        let (scope, time) = (Scope::Key(item.key.clone()), item.time);
+        self.invalidate(Cause::Late, (scope, (time, time)), item, out);
+        if self.signal.loses_items() {
+            self.lose(DropReason::Late, Cause::Late, item, out);
+        }
+    }
+
+    fn invalidate(&self, cause: Cause, (scope, times): Uses, by: &Item, out: &mut Out) {
+        (self.signal).invalidate(cause, scope, times, by.origin.id.producer, out);
+    }
+
+    /// Report the results that a version would have changed.
+    fn report_if_late(&self, key: &Key, item: &Item, out: &mut Out) {
+        let mut all = Vec::new();
+        if self.signal.is_on() && self.waiting.is_some() {
+            // An item that waits takes the first version, however late that is.
+            all = (self.table).uses_of_first(key, item.time.saturating_sub(1), self.by.is_empty());
+        }
+        if self.signal.is_on() && self.table.has_lost_miss(key) {
+            all.push((Scope::All, (item.time, self.table.used_until())));
+        }
+        let uses = self.table.late_for(key, item, self.by.is_empty());
+        for uses in all.into_iter().chain(uses.clone()) {
+            self.invalidate(Cause::LateVersion, uses, item, out);
+        }
+        if let Some((scope, (since, until))) = uses
+            && self.signal.loses_items()
+            && item.time <= out.arrival()
+        {
+            let writer = item.origin.id.writer();
+            let mut gap = Gap::new(Cause::LateVersion, scope, since, until);
+            (gap.root, gap.is_repaired) = (writer.producer, self.signal.is_on());
+            out.found(writer, &gap);
+            out.progress(Progress {
+                origin: writer.origin(0),
+                epoch: 0,
+                news: News::Gap(gap),
+            });
+        }
+    }
+
+    /// Remove the earlier version of a revision, unless the revision takes its place in the row with a key.
+    fn withdraw(&mut self, revision: &Item, replaces: Option<&Key>, out: &mut Out) {
+        let own = self.by.is_empty().then(|| self.key(revision));
+        let found = self.table.find(own.as_ref(), revision);
+        let Some(key) = found
+            .map(|it| self.key(it))
+            .filter(|key| Some(key) != replaces)
+        else {
+            return;
+        };
+        let by_own_key = self.by.is_empty();
+        let before = revision.time.saturating_sub(1);
+        let first = self.table.uses_of_first(&key, before, by_own_key);
+        let first = first.into_iter().filter(|_| self.waiting.is_some());
+        let mut all: Vec<_> = first.collect();
+        all.extend(self.table.remove(&key, revision.time, by_own_key));
+        for uses in all {
+            self.invalidate(Cause::LateVersion, uses, revision, out);
+        }
+    }
+
     fn right(&mut self, item: &Item, out: &mut Out) {
         let key = self.key(item);
         let has_versions = self.settings.versioned && out.is_durable() && !out.is_live;
         let since = if has_versions { item.time } else { i64::MIN };
         if !self.stored.pass(item, self.settings.versions_max) && has_versions {
-            self.table
-                .report_if_late(&key, item, self.by.is_empty(), out);
+            self.report_if_late(&key, item, out);
         }
-        (self.table).insert(&key, item, since, &mut self.counter, out);
+        self.insert(&key, item, since, out);
+    }
+
+    /// Add a version that applies from a time on, and emit the items that have waited for it.
+    fn insert(&mut self, key: &Key, item: &Item, since: i64, out: &mut Out) {
+        (self.table).insert(key, item, since, &mut self.counter, out);
         let waiting = self.waiting.as_mut().filter(|_| !is_tombstone(item));
-        for left in waiting.map_or_default(|it| it.take(&key)) {
+        for left in waiting.map_or_default(|it| it.take(key)) {
             out.release(&left);
-            self.table.record_use(&key, Some(&left.key), left.time);
+            self.table.record_use(key, Some(&left.key), left.time);
             self.emit(&left, Some(item), 0, true, out);
         }
     }
@@ -257,6 +333,10 @@ impl Lookup {
         if let Some(waiting) = &mut self.waiting {
             waiting.expire(out);
             waiting.watermarks.pass_on(out);
+            for item in waiting.missed.drain(..) {
+                let wanted = self.by.key_of(0, &item).filter(|_| self.settings.keyed);
+                self.table.record_miss(&wanted, &item, out);
+            }
         }
     }
 }
@@ -265,7 +345,21 @@ impl Operator for Lookup {
     fn traits(&self) -> Traits {
         let flow = (self.waiting.as_ref()).map_or(Flow::Pass, |_| Flow::Take);
         let table = self.by.keying().get(1).copied();
+        let (by_own_key, waits) = (
+            self.settings.keyed && self.by.is_empty(),
+            flow == Flow::Take,
+        );
+        let mut bounds = Bounds::near(0, 0);
+        bounds.memory = Memory::Versions { by_own_key, waits };
+        if waits {
+            bounds.order = Order::Any;
+        }
         Traits {
+            reach: if self.settings.versioned {
+                Reach::Bounded(bounds)
+            } else {
+                Reach::Unbounded
+            },
             ports: &SIDES[..2],
             keying: vec![Keying::Same, table.unwrap_or(Keying::Same)],
             broadcast: Broadcast::Further,
@@ -276,8 +370,9 @@ impl Operator for Lookup {
     }
 
     fn lead(&mut self, lead: Lead) {
+        self.signal = lead.signal;
         if let Some(waiting) = &mut self.waiting {
-            waiting.watermarks.lead(lead.stage, lead.beat);
+            waiting.watermarks.lead(lead);
         }
     }
 
@@ -299,6 +394,46 @@ impl Operator for Lookup {
         }
     }
 
+    fn correct(&mut self, mut item: Item, is_withdrawn: bool, out: &mut Out) {
+        if !self.settings.versioned {
+            return;
+        }
+        let revision = item.clone();
+        let has_row =
+            !is_withdrawn && self.by.set(1, &mut item).is_ok() && !self.by.is_null(&item.key);
+        let key = has_row.then(|| self.key(&item));
+        self.stored.remove(&revision);
+        self.withdraw(&revision, key.as_ref(), out);
+        if let Some(key) = key {
+            if !self.stored.is_empty() {
+                self.stored.insert(key.clone(), item.clone());
+            }
+            self.report_if_late(&key, &item, out);
+            self.insert(&key, &item, item.time, out);
+        }
+        self.pass_on(out);
+    }
+
+    fn on_table_gap(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {
+        if matches!(gap.cause, Cause::BeforeStart | Cause::Rebuild) {
+            return;
+        }
+        let mut own = self.gaps.gaps.of(writer..=writer).map(|(_, known)| known);
+        let known = own.find(|it| it.id == gap.id).map(|known| Gap {
+            scope: gap.scope.clone(),
+            ..known.clone()
+        });
+        // It taints the results up to the next version of any key.
+        if let Some((since, _)) = gap.changes(known.as_ref()).first() {
+            let times = (*since, self.table.used_until());
+            (self.signal).invalidate(gap.cause, Scope::All, times, gap.root, out);
+        }
+    }
+
+    fn holds_after(&self) -> i64 {
+        (self.waiting.as_ref()).map_or(i64::MAX, |it| it.watermarks.held_at(0))
+    }
+
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
         if let (Some(waiting), 0) = (&mut self.waiting, port) {
             waiting.watermarks.take_progress(0, progress, out);
@@ -311,7 +446,8 @@ impl Operator for Lookup {
             self.left(item, out);
         } else if let Err(fault) = self.by.set(port, &mut item) {
             return out.fail(fault);
-        } else if !self.by.is_null(&item.key) {
+        } else if !self.by.is_null(&item.key) && out.batch.is_none() {
+            // A batch run has got all versions with `preload`.
             self.right(&item, out);
         }
         self.pass_on(out);

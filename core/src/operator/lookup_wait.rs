@@ -29,6 +29,8 @@ pub(super) struct WaitingItems {
     items: Sorted<Place, (u64, Item)>,
     /// The key of each row that would apply to one of `items`, with its place.
     wanted: BTreeSet<(Key, Place)>,
+    /// Those that have found no row, until the stage takes them. Only if it reports invalidations.
+    pub(super) missed: Vec<Item>,
 }
 
 impl WaitingItems {
@@ -42,6 +44,7 @@ impl WaitingItems {
             keys: Keyed::new(keys_default()),
             items: Sorted::default(),
             wanted: BTreeSet::new(),
+            missed: Vec::new(),
         })
     }
 
@@ -124,6 +127,8 @@ impl WaitingItems {
             out.drop_held(reason, &item);
             self.watermarks
                 .lose_item(cause, &item.key, &item, item.time, out);
+            self.missed
+                .extend(self.watermarks.signal.is_on().then_some(item));
         }
     }
 

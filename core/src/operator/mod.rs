@@ -12,7 +12,7 @@ use crate::chunk::{Chunk, Column};
 use crate::encoding::{BuildError, config, load, load_extended, save, save_extended, saved_size};
 use crate::event::{EventId, Tag};
 use crate::format_level::FormatLevel;
-use crate::gap::{Cause, Gap};
+use crate::gap::{Cause, Gap, Scope};
 use crate::item::{Item, Position, Record};
 use crate::origin::WriterId;
 use crate::progress::{News, Progress};
@@ -21,6 +21,7 @@ use crate::registry::DropReason;
 mod ahead;
 mod announcer;
 mod await_ack;
+pub mod batch_run;
 mod capacitor;
 mod compute;
 mod connection;
@@ -39,6 +40,7 @@ pub mod inbox;
 pub(crate) mod input_gaps;
 pub mod inputs;
 mod interval;
+pub mod invalid;
 mod join;
 mod keyed;
 mod literal;
@@ -54,6 +56,7 @@ mod probe;
 mod producers;
 pub(crate) mod progress_tracker;
 mod quorum;
+pub mod reach;
 mod resistor;
 pub(crate) mod saved;
 mod scatter;
@@ -80,6 +83,7 @@ mod window;
 pub use announcer::Announcer;
 pub use fold::{Aggregate, Fold};
 pub use gaps::ROUTE_WRITERS;
+use invalid::{FinalTimes, Invalidations, LateSignal};
 pub use partition::partition_of;
 pub use probe::Probe;
 pub use producers::{ProducerFault, ProducerFaults};
@@ -98,6 +102,8 @@ pub struct Lead {
     pub beat: Option<watermark::Beat>,
     /// Whether they take provisional results.
     pub takes_provisional: bool,
+    /// How it reports its late items.
+    pub signal: LateSignal,
 }
 
 /// Something that an operator has emitted.
@@ -168,6 +174,23 @@ pub trait Operator: Send {
 
     /// Take a stored version of the table on its second port, ahead of a replay.
     fn preload(&mut self, _item: Item) {}
+
+    /// Take a revision of that table. The item has the id of its first version.
+    fn correct(&mut self, _item: Item, _is_withdrawn: bool, _out: &mut Out) {}
+
+    /// Learn of a gap of that table, before it is recorded.
+    fn on_table_gap(&mut self, _writer: WriterId, _gap: &Gap, _out: &mut Out) {}
+
+    /// Return up to which times it will emit no further final result for some keys. If its results are repaired, it treats
+    /// an item that could change one of those as late from now on. None if it has no watermarks that decide this.
+    fn seal(&mut self, _scope: &Scope, _out: &Out) -> Option<FinalTimes> {
+        None
+    }
+
+    /// Without `seal`: return a time that is before those of all items which wait in the operator.
+    fn holds_after(&self) -> i64 {
+        if self.busy() { i64::MIN } else { i64::MAX }
+    }
 
     /// Process one item.
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out);
@@ -351,6 +374,8 @@ pub struct Out {
     pub(crate) producer_faults: ProducerFaults,
     /// The gaps that have entered the graph or were found in it, until the caller takes them.
     pub(crate) gaps: Vec<(WriterId, Gap)>,
+    pub(crate) invalid: Invalidations,
+    pub(crate) batch: Option<Box<batch_run::BatchRun>>,
 }
 
 /// The key and the time of a result.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::compute::Keys;
+use super::reach::Reach;
 use super::traits::{Drops, Traits, Use, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
 use crate::format_level::FormatLevel;
@@ -66,6 +67,7 @@ pub fn partition_of(key: &str, partitions: usize) -> usize {
 impl Operator for Partition {
     fn traits(&self) -> Traits {
         Traits {
+            reach: Reach::Unbounded,
             drops: Drops::Some,
             reads: Some((Use::Key, Some("by"))),
             ..Traits::stateless(Values::Input)

@@ -185,7 +185,7 @@ impl Operator for Sort {
     }
 
     fn lead(&mut self, lead: Lead) {
-        self.watermarks.lead(lead.stage, lead.beat);
+        self.watermarks.lead(lead);
     }
 
     fn beat_of(&self, port: usize) -> Option<Beat> {

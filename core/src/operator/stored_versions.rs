@@ -38,6 +38,15 @@ impl StoredVersions {
         }
     }
 
+    /// Remove the version that has the id and the time of an item.
+    pub(super) fn remove(&mut self, like: &Item) {
+        for versions in self.rows.values_mut() {
+            if versions.get(&like.time).is_some_and(|it| it.id == like.id) {
+                versions.remove(&like.time);
+            }
+        }
+    }
+
     /// Record that the replay has reached a version, and return whether the items before it have been able to use it.
     ///
     /// The ordinary table takes over at the first new version, or once it has all, if it has `room` for them.

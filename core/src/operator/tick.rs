@@ -19,6 +19,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::compute::Keys;
+use super::reach::Reach;
 use super::scatter::{NUMBERED, WAYS_MAX};
 use super::traits::{Flow, GapEffect, Keeps, Traits, Values};
 use super::{BuildError, Item, Operator, Out, config, load, save};
@@ -262,6 +263,7 @@ impl Operator for Tick {
         Traits {
             ports: &NUMBERED[..self.capacity.len()],
             takes_events: true,
+            reach: Reach::instant_if(self.is_any()),
             flow: if is_merged { Flow::Merge } else { Flow::Delay },
             gaps: match self.wait {
                 Wait::Any | Wait::ByCause => GapEffect::Nothing,

@@ -3,6 +3,9 @@
 use serde_json::Value as Config;
 
 pub(crate) use super::flow::{Flow, Keying};
+use super::reach::Reach;
+use crate::gap::{Cause, Gap, Scope};
+use crate::key;
 
 /// The properties of a stage with its settings. They do not change while it runs.
 #[derive(Clone, Debug)]
@@ -10,12 +13,14 @@ pub(crate) use super::flow::{Flow, Keying};
 pub struct Traits {
     /// See `Keeps`.
     pub keeps: Keeps,
+    /// See `Reach`.
+    pub reach: Reach,
     pub(crate) flow: Flow,
     pub(crate) gaps: GapEffect,
     /// See `Values`.
     pub values: Values,
     /// Names of the input ports. A pipeline uses the first.
-    pub(crate) ports: &'static [&'static str],
+    pub ports: &'static [&'static str],
     /// Names of the additional outputs, such as `late`.
     pub(crate) sides: &'static [&'static str],
     /// Replaces `gaps` for all ports but the first.
@@ -201,6 +206,7 @@ impl Traits {
     pub(crate) fn new(keeps: Keeps, flow: Flow, gaps: GapEffect, values: Values) -> Self {
         Self {
             keeps,
+            reach: Reach::Unbounded,
             flow,
             gaps,
             values,
@@ -229,6 +235,7 @@ impl Traits {
     /// Like `new`, for a stage that turns each item into one result.
     pub(crate) fn stateless(values: Values) -> Self {
         Self {
+            reach: Reach::instant(),
             drops: Drops::Never,
             updates: Updates::Pass,
             ..Self::new(Keeps::Nothing, Flow::Pass, GapEffect::Nothing, values)
@@ -272,6 +279,51 @@ impl Traits {
     #[inline]
     pub(crate) fn keying_of(&self, port: usize) -> Keying {
         self.keying.get(port).copied().unwrap_or(Keying::Same)
+    }
+
+    /// Like `keying_of`, but a `key_by` never keeps the keys, because its expression may be null.
+    pub(crate) fn regrouping(&self, port: usize) -> Keying {
+        match self.keying_of(port) {
+            Keying::Same if self.regroups => Keying::Any,
+            keying => keying,
+        }
+    }
+
+    /// Return the keys of the results that the items of a port with some keys can affect.
+    pub fn keys_behind(&self, port: usize, scope: &Scope) -> Scope {
+        let is_keyed = match self.gaps_of(port) {
+            GapEffect::UntilReplaced { is_keyed } | GapEffect::Lasting { is_keyed } => is_keyed,
+            _ => self.keeps != Keeps::Table || port == 0,
+        };
+        let is_broadcast =
+            self.broadcast == Broadcast::All || (self.broadcast == Broadcast::Further && port > 0);
+        let scope = match scope {
+            _ if !is_keyed => Scope::All,
+            Scope::Key(full) if is_broadcast && key::key(full).is_none() => {
+                (scope.device()).map_or(Scope::All, |device| Scope::Device(device.into()))
+            }
+            _ => scope.clone(),
+        };
+        // Only the gap of a rebuild has no writer that stands for the devices below a device.
+        let mut gap = Gap::new(Cause::Rebuild, scope, 0, 0);
+        self.regrouping(port).adjust(&mut gap);
+        gap.scope.without_writer()
+    }
+
+    /// Return the keys of the items of a port that results with some keys can consist of.
+    pub fn keys_before(&self, port: usize, scope: &Scope) -> Scope {
+        match (self.regrouping(port), scope, scope.device()) {
+            (Keying::Same, ..) => scope.clone(),
+            (Keying::PerDevice, _, Some(device)) => Scope::Device(device.into()),
+            (Keying::Device, Scope::Key(Some(device)), None) => Scope::Device(device.clone()),
+            _ => Scope::All,
+        }
+    }
+
+    /// Whether it gives its items other times.
+    pub fn retimes(&self) -> bool {
+        let is_bounded = matches!(self.reach, Reach::Bounded(_));
+        self.dating == Dating::Values || (self.flow == Flow::Retime && is_bounded)
     }
 
     /// Whether its results have the devices of their inputs.

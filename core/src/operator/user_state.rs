@@ -14,6 +14,7 @@ use serde_json::Value as Config;
 
 use super::gaps::Source;
 use super::keyed::{Key, Keyed, keys_default};
+use super::reach::Reach;
 use super::traits::{Drops, Flow, GapEffect, Keeps, Traits, Updates, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, Waiting, Watermarks};
 use super::{
@@ -41,6 +42,7 @@ impl Operator for WithKey {
     fn traits(&self) -> Traits {
         Traits {
             keeps: Keeps::Previous,
+            reach: Reach::Unbounded,
             updates: Updates::Combine,
             ..Traits::stateless(Values::Other)
         }
@@ -333,7 +335,7 @@ impl Operator for WithTime {
     }
 
     fn lead(&mut self, lead: Lead) {
-        self.watermarks.lead(lead.stage, lead.beat);
+        self.watermarks.lead(lead);
     }
 
     fn beat_of(&self, port: usize) -> Option<Beat> {

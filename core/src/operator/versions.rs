@@ -9,15 +9,17 @@ use super::keyed::{Key, Keyed};
 use super::sorted::Sorted;
 use super::{Item, Out, Table};
 
-use crate::gap::{Cause, Gap, Scope, TIMES};
+use crate::gap::{Scope, TIMES};
 use crate::key::{covering, covers, is_pair};
-use crate::progress::{News, Progress};
 
 /// Maximum number of keys for which it is remembered that they had no row.
 const MISSED_MAX: usize = 4096;
 
 /// The number of a key, and the time from which a version applies.
 type Place = (u64, i64);
+
+/// The keys of some items, and their first and last time.
+pub(super) type Uses = (Scope, (i64, i64));
 
 /// The items that have looked up a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -40,12 +42,7 @@ impl Lookups {
         match &self.scope {
             Scope::All => {}
             Scope::Key(known) if Some(known) == key => {}
-            known => {
-                self.scope = match known.with(&Self::new(key, time).scope) {
-                    Scope::Writer => Scope::All,
-                    wider => wider,
-                };
-            }
+            known => self.scope = known.with(&Self::new(key, time).scope).without_writer(),
         }
     }
 }
@@ -165,37 +162,101 @@ impl Versions {
         }
     }
 
-    /// Pass on the gap of the results that a version would have changed. There is none if it has the value that they got.
+    /// Return the items whose results a version would have changed. There are none if it has the value that they got.
     ///
     /// * `by_own_key`: whether items look up their own keys
-    pub(super) fn report_if_late(&self, key: &Key, item: &Item, by_own_key: bool, out: &mut Out) {
+    pub(super) fn late_for(&self, key: &Key, item: &Item, by_own_key: bool) -> Option<Uses> {
         let used = covering(key).find_map(|key| match self.at(&key, item.time)? {
             Version::Found(old) if old.value.same(&item.value) => Some(None),
             Version::Later(_) => None,
             _ => Some(self.rows.get(&key)?.state.lookups.as_ref()),
         });
-        let Some(lookups) = used.unwrap_or_else(|| Some(&self.missed.get(key)?.state)) else {
-            return;
-        };
-        let until = lookups.until.min(self.applies_until(key, item.time));
+        let lookups = used.unwrap_or_else(|| Some(&self.missed.get(key)?.state))?;
+        self.uses(lookups, key, item.time, by_own_key)
+    }
+
+    /// Return those of some items to which the version of a key with a time applies.
+    fn uses(&self, lookups: &Lookups, key: &Key, time: i64, by_own_key: bool) -> Option<Uses> {
+        let until = lookups.until.min(self.applies_until(key, time));
         let scope = match &lookups.scope {
             scope if !by_own_key => scope.clone(),
-            Scope::Key(full) if !covers(key.as_deref(), full.as_deref()) => return,
+            Scope::Key(full) if !covers(key.as_deref(), full.as_deref()) => return None,
             Scope::Key(_) => lookups.scope.clone(),
             _ if is_pair(key.as_deref()) => Scope::Key(key.clone()),
             wide => wide.clone(),
         };
-        if item.time <= until && item.time <= out.arrival() {
-            let writer = item.origin.id.writer();
-            let mut gap = Gap::new(Cause::LateVersion, scope, item.time.max(TIMES.0), until);
-            gap.root = writer.producer;
-            out.found(writer, &gap);
-            out.progress(Progress {
-                origin: writer.origin(0),
-                epoch: 0,
-                news: News::Gap(gap),
-            });
+        (time <= until).then_some((scope, (time.max(TIMES.0), until)))
+    }
+
+    /// Return the items of any time that have found a version of a key or none, unless it has one up to this time.
+    pub(super) fn uses_of_first(&self, key: &Key, time: i64, by_own_key: bool) -> Vec<Uses> {
+        if matches!(self.at(key, time), Some(Version::Found(_) | Version::Gone)) {
+            return Vec::new();
         }
+        let found = self.rows.get(key).and_then(|it| it.state.lookups.as_ref());
+        let all = found
+            .into_iter()
+            .chain(self.missed.get(key).map(|it| &it.state));
+        all.filter_map(|it| self.uses(it, key, TIMES.0, by_own_key))
+            .collect()
+    }
+
+    /// Whether it may have forgotten that items have found no row under a key.
+    pub(super) fn has_lost_miss(&self, key: &Key) -> bool {
+        self.missed.has_lost(key)
+    }
+
+    /// Return the latest time of an item that has looked up any key.
+    pub(super) fn used_until(&self) -> i64 {
+        let found = self
+            .rows
+            .iter()
+            .filter_map(|(_, it)| it.state.lookups.as_ref());
+        let all = found.chain(self.missed.iter().map(|(_, it)| &it.state));
+        all.map(|it| it.until).max().unwrap_or(i64::MIN)
+    }
+
+    /// Return the version that has the id and the time of an item.
+    ///
+    /// * `key`: that of its row, if that is known
+    pub(super) fn find(&self, key: Option<&Key>, like: &Item) -> Option<&Item> {
+        let is_same = |it: &&Item| (it.id, it.time) == (like.id, like.time);
+        if let Some(key) = key {
+            let Version::Found(found) = self.at(key, like.time)? else {
+                return None;
+            };
+            return Some(found).filter(is_same);
+        }
+        let newest = self.rows.iter().map(|(_, entry)| &entry.state.item);
+        (newest.chain(self.earlier.range(..).map(|(_, item)| item))).find(is_same)
+    }
+
+    /// Remove the version of a key with a time, and return the items that may have used it.
+    pub(super) fn remove(&mut self, key: &Key, time: i64, by_own_key: bool) -> Option<Uses> {
+        let row = self.rows.get(key)?.state.clone();
+        let uses = (row.lookups.as_ref()).and_then(|it| self.uses(it, key, time, by_own_key));
+        let all = (row.number, i64::MIN)..=(row.number, i64::MAX);
+        let previous = self.earlier.range(all).next_back().map(|(place, _)| place);
+        if row.since != time {
+            self.earlier.remove(&(row.number, time));
+        } else if let Some(place) = previous
+            && let Some(item) = self.earlier.remove(&place)
+            && let Some(entry) = self.rows.get_mut(key)
+        {
+            (entry.state.item, entry.state.since) = (item, place.1);
+        } else if row.floor > i64::MIN {
+            // The version before it is gone.
+            self.rows.evict(key);
+        } else {
+            self.rows.remove(key);
+        }
+        // Those items may have no row now, so a later version is late for them.
+        if let Some(used) = row.lookups {
+            let missed = &mut self.missed.touch_or(key, || used.clone()).state;
+            missed.until = missed.until.max(used.until);
+            missed.scope = missed.scope.with(&used.scope).without_writer();
+        }
+        uses
     }
 
     /// Return the last time before the first version of a key that is later than `time`.

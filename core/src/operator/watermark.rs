@@ -7,6 +7,7 @@
 //!
 //! Origins belong to writers (`writers.rs`), whose clocks can fire timers early (`early.rs`), and whose gaps taint results
 //! (`coverage.rs`). A writer counts from before its first event (`declared.rs`). `lagging.rs` limits the wait for a slow origin.
+//! `finality.rs` tells a repair what is final, and what has changed since.
 //!
 //! Invariants
 //! - No clock decides what is late or final. Only the items, the progress reports and their times of storage do.
@@ -20,6 +21,7 @@ mod clock;
 mod coverage;
 mod declared;
 mod early;
+mod finality;
 mod keys;
 mod lagging;
 mod origins;
@@ -42,6 +44,7 @@ pub(super) use self::passing::Pending;
 use self::writers::{Writer, WriterTime};
 use super::ahead::Fits;
 use super::gaps::Gaps;
+use super::invalid::LateSignal;
 use super::keyed::{Key, Keyed, Undone, keys_default};
 use super::producers::ProducerFault;
 use super::sorted::Sorted;
@@ -206,6 +209,7 @@ pub(super) struct Watermarks {
     lead: Option<Beat>,
     /// Tells the origins of the results from those of other stages. 0 if the items keep their origins.
     stage: u64,
+    pub(super) signal: LateSignal,
 }
 
 impl Watermarks {
@@ -240,6 +244,7 @@ impl Watermarks {
             adopted: None,
             lead: None,
             stage: 0,
+            signal: LateSignal::default(),
         }
     }
 
@@ -361,7 +366,12 @@ impl Watermarks {
         if fits == Fits::No && !origin.id.is_local() {
             out.blame(item, ProducerFault::Ahead);
         }
-        let is_implicit = (has_own_time || !origin.has(EXPLICIT | BOUNDED)) && !item.is_provisional;
+        let is_implicit = if has_own_time {
+            out.batch.is_none()
+        } else {
+            !origin.has(EXPLICIT | BOUNDED)
+        };
+        let is_implicit = is_implicit && !item.is_provisional;
         arrival.advances = (is_implicit && fits == Fits::Yes).then_some(number);
         (fits != Fits::No).then_some((arrival, Some(number)))
     }
@@ -426,6 +436,9 @@ impl Watermarks {
 
     /// Take an event of the port for watermarks.
     pub(super) fn take_watermark(&mut self, item: &Item, out: &mut Out) {
+        if out.batch.is_some() {
+            return;
+        }
         self.set_time(out);
         let number = self.meet(0, item.origin.id, 0, out);
         self.use_input(0);

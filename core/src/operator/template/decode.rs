@@ -2,10 +2,10 @@
 
 use serde::Deserialize;
 
-use super::{Behavior, Outcome, Tick, template};
+use super::{Behavior, Outcome, Tick, stateless};
 use crate::decoder::{Budget, Decoder, Failure, Message, to_json};
 use crate::expr::{Expr, bytes, text};
-use crate::operator::traits::{Flow, GapEffect, Keeps, Traits};
+use crate::operator::traits::{Flow, Traits};
 use crate::value::Value;
 
 const READINGS: usize = 0;
@@ -31,7 +31,7 @@ impl Behavior for Decode {
     fn traits(&self) -> Traits {
         Traits {
             flow: Flow::Retime,
-            ..template(Keeps::All, GapEffect::Nothing)
+            ..stateless()
         }
     }
 

@@ -5,6 +5,7 @@ use serde::Deserialize;
 use super::{Behavior, Outcome, Tick, keeps, template};
 use crate::expr::{Expr, Fault};
 use crate::operator::Item;
+use crate::operator::reach::Reach;
 use crate::operator::traits::{Flow, GapEffect, Keeps, Keying, Traits};
 use crate::value::Value;
 
@@ -88,6 +89,7 @@ impl Behavior for Formulas {
             GapEffect::Nothing
         };
         Traits {
+            reach: Reach::instant_if(!self.once && !self.at_start),
             timed: self.at_start,
             flow: self.time.as_ref().map_or(Flow::Fork, |_| Flow::Retime),
             keying: self.key.iter().map(|_| Keying::PerDevice).collect(),

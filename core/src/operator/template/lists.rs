@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::tick::json;
-use super::{Behavior, Outcome, Tick, template};
+use super::{Behavior, Outcome, Tick, stateless};
 use crate::expr::document::{items, list, object};
 use crate::expr::{Expr, Fault, MISSING, truth};
-use crate::operator::traits::{GapEffect, Keeps, Traits};
+use crate::operator::traits::Traits;
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -17,7 +17,7 @@ pub(super) struct Each {}
 
 impl Behavior for Each {
     fn traits(&self) -> Traits {
-        template(Keeps::All, GapEffect::Nothing)
+        stateless()
     }
 
     fn run(&mut self, tick: &mut Tick) -> Outcome {
@@ -38,7 +38,7 @@ pub(super) struct Filter {
 
 impl Behavior for Filter {
     fn traits(&self) -> Traits {
-        template(Keeps::All, GapEffect::Nothing)
+        stateless()
     }
 
     fn run(&mut self, tick: &mut Tick) -> Outcome {
@@ -76,7 +76,7 @@ enum ItemOperation {
 
 impl Behavior for Query {
     fn traits(&self) -> Traits {
-        template(Keeps::All, GapEffect::Nothing)
+        stateless()
     }
 
     fn run(&mut self, tick: &mut Tick) -> Outcome {

@@ -32,6 +32,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
 use crate::format_level::FormatLevel;
+use crate::operator::reach::Reach;
 use crate::operator::traits::{Flow, GapEffect, Keeps, Keying, Traits, Values};
 use crate::operator::{BuildError, Item, config};
 pub(crate) use runner::{Runner, build};
@@ -104,6 +105,14 @@ fn template(keeps: Keeps, gaps: GapEffect) -> Traits {
     Traits {
         keying: vec![Keying::PerDevice],
         ..Traits::new(keeps, Flow::Delay, gaps, Values::Other)
+    }
+}
+
+/// Like `template`, for a behavior whose results depend only on the event of their tick.
+fn stateless() -> Traits {
+    Traits {
+        reach: Reach::instant(),
+        ..template(Keeps::All, GapEffect::Nothing)
     }
 }
 

@@ -3,10 +3,10 @@
 use regex::{Captures, Regex};
 use serde::Deserialize;
 
-use super::{Behavior, Outcome, Tick, template};
+use super::{Behavior, Outcome, Tick, stateless};
 use crate::expr::document::{list, object};
 use crate::expr::{Fault, text};
-use crate::operator::traits::{GapEffect, Keeps, Traits};
+use crate::operator::traits::Traits;
 use crate::value::Value;
 
 const MATCHES_MAX: usize = 65_536;
@@ -65,7 +65,7 @@ impl Match {
 
 impl Behavior for Match {
     fn traits(&self) -> Traits {
-        template(Keeps::All, GapEffect::Nothing)
+        stateless()
     }
 
     fn run(&mut self, tick: &mut Tick) -> Outcome {

@@ -20,6 +20,7 @@ use super::{Behavior, Outcome, Tick};
 use crate::event::EventId;
 use crate::format_level::FormatLevel;
 use crate::operator::inbox::Verdict;
+use crate::operator::reach::Reach;
 use crate::operator::tick::inputs_of;
 use crate::operator::traits::{Dating, Drops, Flow, Traits};
 use crate::operator::{BuildError, Fate, Item, NUMBERED, Operator, Out, config, load, save};
@@ -345,6 +346,11 @@ impl Operator for Runner {
                 0 => Flow::Delay,
                 1 => own.flow,
                 _ => Flow::Merge,
+            },
+            reach: match inputs {
+                1 => own.reach.clone(),
+                2.. if own.flow != Flow::Retime => own.reach.clone(),
+                _ => Reach::Unbounded,
             },
             keying: vec![own.keying_of(0); inputs],
             drops: Drops::ByValue,

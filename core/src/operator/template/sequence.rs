@@ -2,11 +2,11 @@
 
 use serde::Deserialize;
 
-use super::{Behavior, Outcome, Tick, template};
+use super::{Behavior, Outcome, Tick, stateless};
 use crate::expr::document::{Fields, field, fields, list, object};
 use crate::expr::{Fault, text};
 use crate::number::Number;
-use crate::operator::traits::{GapEffect, Keeps, Traits};
+use crate::operator::traits::Traits;
 use crate::value::Value;
 
 const PARAMS: usize = 1;
@@ -122,7 +122,7 @@ fn linspace(start: f64, end: f64, count: u32) -> (u32, Items) {
 
 impl Behavior for Sequence {
     fn traits(&self) -> Traits {
-        template(Keeps::All, GapEffect::Nothing)
+        stateless()
     }
 
     fn run(&mut self, tick: &mut Tick) -> Outcome {

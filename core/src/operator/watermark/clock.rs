@@ -123,6 +123,8 @@ pub(in crate::operator) struct Clock {
     pub(in crate::operator) is_exact: bool,
     /// How far the times of its results may be behind the watermark, ns.
     pub(in crate::operator) delay: i64,
+    /// How far an item may be behind the watermark, besides `grace`, ns.
+    pub(in crate::operator) tolerance: i64,
     /// The times of its results that are worth passing on. None: those that the later stages ask for.
     pub(in crate::operator) passes: Option<Beat>,
     /// How much earlier than a result its items may be, as far as gaps are remembered, ns.
@@ -175,6 +177,7 @@ impl Clock {
             beat: Beat::within(SECOND).delayed(-1),
             is_exact: false,
             delay: 0,
+            tolerance: 0,
             lookback: LOOKBACK_DEFAULT,
             fires_early: settings.early,
             waits_for_unread: false,

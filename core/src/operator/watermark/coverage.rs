@@ -139,6 +139,12 @@ impl Watermarks {
         time: i64,
         out: &mut Out,
     ) {
+        if cause == Cause::Late {
+            self.invalidate(key, item, time, out);
+            if !self.signal.loses_items() {
+                return;
+            }
+        }
         let (writer, gap) = self.find_gap(cause, key, (time, time), Some(item), out);
         self.set_gap(writer, &gap, out);
     }
@@ -152,8 +158,11 @@ impl Watermarks {
         times: (i64, i64),
         out: &mut Out,
     ) {
-        let (writer, gap) = self.find_gap(Cause::Late, key, times, Some(item), out);
-        self.tell(writer.origin(0), News::Gap(gap), out);
+        self.invalidate(key, item, item.time, out);
+        if self.signal.loses_items() {
+            let (writer, gap) = self.find_gap(Cause::Late, key, times, Some(item), out);
+            self.tell(writer.origin(0), News::Gap(gap), out);
+        }
     }
 
     /// Like `lose`, for the results between two times. It affects no other result of this stage.
@@ -187,6 +196,7 @@ impl Watermarks {
         let [since, until] = [times.0, times.1].map(|time| time.clamp(TIMES.0, TIMES.1));
         let mut gap = Gap::new(cause, Scope::Key(key.clone()), since, until);
         gap.root = named.producer;
+        gap.is_repaired = cause == Cause::Late && self.signal.is_on();
         out.found(named, &gap);
         (writer, gap)
     }
@@ -373,7 +383,15 @@ impl Watermarks {
     }
 
     fn set_gap(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {
+        let mut own = self.gaps.of(writer..=writer).map(|(_, known)| known);
+        let known = own
+            .find(|it| self.signal.is_on() && it.id == gap.id)
+            .cloned();
+        drop(own);
         if self.gaps.set(writer, gap) {
+            if self.signal.is_on() {
+                self.invalidate_gap(writer, known.as_ref(), gap, out);
+            }
             self.pass_gap(writer, gap, out);
         }
     }

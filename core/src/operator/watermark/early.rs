@@ -65,6 +65,12 @@ impl Watermarks {
         }
     }
 
+    /// Return the time up to which timers of a key have fired early.
+    pub(super) fn fired_early(&self, key: &Key) -> i64 {
+        let last = self.keys.get(key).and_then(|it| it.state.last.as_ref());
+        last.map_or(UNKNOWN, |last| last.fired)
+    }
+
     fn record_age(&mut self, item: &Item, age: i64) {
         let (key, writer) = (item.key.clone(), item.origin.id.writer());
         let Some(entry) = self.keys.get_mut(&key) else {

@@ -98,7 +98,10 @@ impl Watermarks {
         }
         let writers = self.keys.get(key).map_or(&[][..], |it| &it.state.writers);
         let owing: Vec<u64> = (writers.iter().copied().filter(|own| self.owes(*own))).collect();
+        let is_forgotten = is_new && self.signal.has_repairs() && self.may_have_forgotten();
+        let floor = is_forgotten.then(|| self.floor_of_forgotten(number));
         let known = &mut self.keys.touch(key).state;
+        known.floor = floor.unwrap_or(known.floor);
         (known.writers).retain(|other| *other < PORTS || origins.get(other).is_some());
         let writer = origins.get(&number).map(|known| known.id.writer());
         if let Some(writer) = writer {
@@ -156,6 +159,11 @@ impl Watermarks {
         {
             entry.state.add_source(writer);
         }
+    }
+
+    /// Whether it has so many keys with nothing due that it forgets some.
+    pub(super) fn may_have_forgotten(&self) -> bool {
+        self.keys.len() >= self.waiting.len() + RESTING_MIN
     }
 
     /// Forget the oldest keys with nothing due, as far as there are more than `most`, but not `kept`.

@@ -12,7 +12,7 @@ use super::declared::{self, DECLARED};
 use super::{Arrival, Beat, NOTHING, PORTS, UNKNOWN, WAIT_MAX, Watermarks};
 use crate::event::Tag;
 use crate::operator::keyed::Key;
-use crate::operator::{Item, Out};
+use crate::operator::{Item, Lead, Out};
 use crate::origin::{DERIVED, EXPLICIT, Origin, OriginId, STAND_IN, SUCCESSOR, WriterId};
 use crate::progress::{MERGED_ROOT, MaxAge, News, Progress};
 
@@ -60,8 +60,13 @@ impl Watermarks {
     }
 
     /// See `Operator::lead`.
-    pub(in crate::operator) fn lead(&mut self, stage: u64, beat: Option<Beat>) {
-        (self.stage, self.lead) = (stage, beat);
+    pub(in crate::operator) fn lead(&mut self, lead: Lead) {
+        (self.stage, self.lead, self.signal) = (lead.stage, lead.beat, lead.signal);
+    }
+
+    /// Pass progress on with this beat, while the items keep their origins.
+    pub(in crate::operator) fn announce(&mut self, beat: Beat) {
+        self.lead = Some(beat);
     }
 
     /// The number that tells the results of this stage from those of others.
@@ -228,7 +233,7 @@ impl Watermarks {
 
     /// Return the highest watermark that may be passed on for an origin, or with 0 for the merged one.
     #[inline]
-    pub(super) fn held_at(&self, origin: u64) -> i64 {
+    pub(in crate::operator) fn held_at(&self, origin: u64) -> i64 {
         let first = self.holds.range((origin, UNKNOWN, 0)..).next();
         let own = first.filter(|(of, ..)| *of == origin);
         own.map_or(NOTHING, |(_, time, _)| time.saturating_sub(1))

@@ -142,6 +142,24 @@ impl Content {
         (self.measures.iter()).any(|measure| matches!(measure, Measure::Meter(_)))
     }
 
+    /// Iterate over its meters: the place of each, `Meter::numbers_needed`, and its number in the input of an item.
+    pub(super) fn meter_numbers<'a>(
+        &'a self,
+        input: &'a Value,
+    ) -> impl Iterator<Item = (usize, usize, f64)> + 'a {
+        let inputs = match input {
+            Value::List(inputs) if self.is_list => inputs,
+            only => std::slice::from_ref(only),
+        };
+        let all = self.measures.iter().zip(inputs).enumerate();
+        all.filter_map(|(place, both)| match both {
+            (Measure::Meter(meter), Value::Float(number)) => {
+                Some((place, meter.numbers_needed(), *number))
+            }
+            _ => None,
+        })
+    }
+
     /// Whether a result depends on outages.
     pub(super) fn holds_values(&self) -> bool {
         (self.measures.iter()).any(|it| matches!(it, Measure::Meter(meter) if meter.holds_values()))

@@ -14,6 +14,8 @@
 const TOLERANCE: f64 = 0.1;
 /// A distance of up to so many steps is plausible between two readings.
 const STEPS_MAX: f64 = 10.0;
+/// After so many different readings, a dip has ended: those steps, its first reading, and the one before.
+pub(super) const READINGS_NEEDED: usize = 12;
 /// The first numbers that registers cannot show. A counter that is reset at a smaller power of ten is no rarity.
 const LIMITS: [f64; 8] = [65_536.0, 4_294_967_296.0, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 const SIGNED_LIMITS: [f64; 2] = [32_768.0, 2_147_483_648.0];

@@ -25,8 +25,8 @@ const QUARTER_HOUR: i64 = 900_000_000_000;
 const EPOCH: Date = date(1970, 1, 1);
 
 /// The positions of an operator's windows.
-#[derive(Clone)]
-pub(super) enum Frame {
+#[derive(Clone, Debug)]
+pub(in crate::operator) enum Frame {
     /// Windows of equal width, ns. They end 1 ns before the multiples of `slide`.
     Even { width: i64, slide: i64 },
     /// Windows of hours, days, weeks, months or years in a time zone.
@@ -61,6 +61,11 @@ impl Iterator for Ends {
 /// Return how far it is from a time up to the last ns before a multiple of `slide`.
 fn up(time: i64, slide: i64) -> i64 {
     slide - 1 - time.rem_euclid(slide)
+}
+
+/// A calendar does not reach the limits of the type.
+fn is_date(time: i64) -> bool {
+    time.unsigned_abs() < i64::MAX.unsigned_abs() / 2
 }
 
 impl Frame {
@@ -102,16 +107,20 @@ impl Frame {
     }
 
     /// Return the first and the last end of the windows that contain any time from `since` to `until`.
-    pub(super) fn ends_between(&self, since: i64, until: i64) -> (i64, i64) {
-        // A calendar does not reach the limits of the type.
-        let is_date = |time: &i64| time.unsigned_abs() < i64::MAX.unsigned_abs() / 2;
+    pub(in crate::operator) fn ends_between(&self, since: i64, until: i64) -> (i64, i64) {
         let first = Some(since)
-            .filter(is_date)
+            .filter(|time| is_date(*time))
             .and_then(|time| self.end_after(time - 1));
         let last = Some(until)
-            .filter(is_date)
+            .filter(|time| is_date(*time))
             .and_then(|time| self.ends(time).last());
         (first.unwrap_or(since), last.unwrap_or(until))
+    }
+
+    /// Return the first ns of the first window that ends at or after a time.
+    pub(in crate::operator) fn start_from(&self, time: i64) -> i64 {
+        let end = is_date(time).then(|| self.end_after(time - 1)).flatten();
+        end.map_or(time, |end| self.begin(end).saturating_add(1))
     }
 
     /// Return about how far the ends of windows are apart.
@@ -170,7 +179,7 @@ impl Frame {
     }
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 enum Unit {
     Hour,
     Week,
@@ -179,8 +188,8 @@ enum Unit {
 
 /// Windows of whole hours, days, weeks or months on the clocks of a time zone. Their length varies: a day may have 23 or 25
 /// hours.
-#[derive(Clone)]
-pub(super) struct Calendar {
+#[derive(Clone, Debug)]
+pub(in crate::operator) struct Calendar {
     unit: Unit,
     count: i32,
     /// An upper bound of their length, ns.

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::counter::{Counter, Increase};
+use super::counter::{Counter, Increase, READINGS_NEEDED};
 use crate::expr::{Expr, Fault};
 use crate::number::Number;
 use crate::operator::fold::Missing;
@@ -63,6 +63,14 @@ pub(super) struct Start {
 impl Meter {
     pub(super) fn holds_values(&self) -> bool {
         matches!(self.what, What::TimeWeightedMean)
+    }
+
+    /// Return how many different numbers in a row decide what a window continues from.
+    pub(super) fn numbers_needed(&self) -> usize {
+        match self.what {
+            What::Increase => READINGS_NEEDED,
+            What::TimeWeightedMean => 1,
+        }
     }
 
     /// Compile the form of an aggregate. None if it is another kind.

@@ -19,7 +19,8 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use self::content::Content;
-use self::frame::{Calendar, Frame};
+use self::frame::Calendar;
+pub(super) use self::frame::Frame;
 use self::panes::{Limits, Memory, Windowed};
 use super::keyed::keys_default;
 use super::watermark::{Beat, Clock, TimeSettings};

@@ -9,6 +9,7 @@ mod limits;
 mod outages;
 mod pause;
 mod provisional;
+mod repairs;
 mod rows;
 
 use std::collections::BTreeSet;
@@ -24,8 +25,9 @@ use super::slice::{Fit, Pane, Place, Shape, Slices};
 use super::summary::Summary;
 use crate::chunk::Chunk;
 use crate::format_level::FormatLevel;
-use crate::gap::Cause;
+use crate::gap::{Cause, Scope};
 use crate::hash::digest;
+use crate::operator::invalid::FinalTimes;
 use crate::operator::keyed::{Key, Keyed, Undone};
 use crate::operator::outages::Outages;
 use crate::operator::producers::{Usage, party_of};
@@ -214,11 +216,19 @@ impl<S: Shape> Windowed<S> {
                     self.watermarks
                         .lose_item(Cause::Late, &key, &item, time, out);
                 }
-                reject(item, DropReason::Late, out);
+                if self.watermarks.signal.loses_items() {
+                    reject(item, DropReason::Late, out);
+                }
             }
             Fit::Window if self.has_room(&key, &item, time, &arrival, out) => {
                 self.watermarks.record_publication(&mut item, time, out);
                 (item.value, item.time) = (value, time);
+                if self.shape.frame().is_none() {
+                    self.check_session(&key, &mut item, closed, out);
+                }
+                if out.batch.is_some() {
+                    self.observe(&item, out);
+                }
                 self.insert(&key, item, &arrival, out);
             }
             Fit::Window | Fit::Nowhere => {}
@@ -252,6 +262,9 @@ impl<S: Shape> Windowed<S> {
             }
         });
         let (open, frame) = (&mut entry.state, self.shape.frame());
+        if self.watermarks.signal.has_repairs() {
+            open.done = open.done.max(arrival.floor);
+        }
         let has_empty = self.memory.has_empty && open.known.is_some();
         if !has_empty && frame.is_some_and(|frame| frame.ends(item.time).next() <= Some(closed)) {
             // Some windows of its slice have passed without items, and must stay without a result.
@@ -426,7 +439,9 @@ impl<S: Shape> Windowed<S> {
         let known = (summary.as_ref()).and_then(|own| self.known_after(open, pane, own));
         if let (None, Some(known), true) = (&summary, &open.known, self.memory.has_empty) {
             // Without a watermark, only the windows between those with items are known to be empty.
-            if forced.is_some() && self.shape.next(&self.slices, number, open.done).is_none() {
+            let is_complete = out.batch.as_ref().is_some_and(|it| pane.end <= it.until);
+            let is_last = || self.shape.next(&self.slices, number, open.done).is_none();
+            if forced.is_some() && !is_complete && is_last() {
                 return false;
             }
             summary = Some(Summary::empty(&self.content, known.blank.clone()));
@@ -549,6 +564,7 @@ impl<S: Shape> Operator for Windowed<S> {
         };
         Traits {
             ports: self.watermarks.clock.port_names(),
+            reach: self.reach(),
             sides: &["late"],
             updates,
             dating: self.watermarks.clock.dating(),
@@ -564,12 +580,16 @@ impl<S: Shape> Operator for Windowed<S> {
     }
 
     fn lead(&mut self, lead: Lead) {
-        self.watermarks.lead(lead.stage, lead.beat);
+        self.watermarks.lead(lead);
         self.is_provisional = lead.takes_provisional && self.shape.frame().is_some();
     }
 
     fn beat_of(&self, port: usize) -> Option<Beat> {
         self.watermarks.clock.beat_of(port)
+    }
+
+    fn seal(&mut self, scope: &Scope, out: &Out) -> Option<FinalTimes> {
+        Some(self.watermarks.seal(scope, out))
     }
 
     fn accept_gaps(&mut self, until: i64) {

@@ -1,0 +1,231 @@
+//! What a repair needs of the live graph, of its stages, and of the graph in which it recomputes results.
+
+#![allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+use meshfold_core::event::Tag;
+use meshfold_core::gap::Scope;
+use meshfold_core::operator::batch_run::BATCH_PRODUCER;
+use meshfold_core::operator::reach::{Bounds, Memory, Order, Reach};
+use meshfold_core::operator::traits::Traits;
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+
+use crate::event::Event;
+use crate::event_time::act;
+use crate::graph::{GraphBase, locked};
+use crate::reports::Gap;
+use crate::route::RouteBase;
+
+/// `key` with a full key, `device` with its name, or `all`.
+type Keys = (String, Option<String>);
+
+fn scope_of(keys: &Keys) -> PyResult<Scope> {
+    match (keys.0.as_str(), keys.1.as_deref()) {
+        ("key", key) => Ok(Scope::Key(key.map(Into::into))),
+        ("device", Some(device)) => Ok(Scope::Device(device.into())),
+        ("all", _) => Ok(Scope::All),
+        _ => Err(PyValueError::new_err(
+            "the scope is key, all, or device with a name",
+        )),
+    }
+}
+
+fn keys_of(scope: &Scope) -> Keys {
+    match scope {
+        Scope::Key(key) => ("key".into(), key.as_deref().map(Into::into)),
+        Scope::Device(device) => ("device".into(), Some(device.to_string())),
+        Scope::Writer | Scope::All => ("all".into(), None),
+    }
+}
+
+/// Repair these outputs from now on. Their late items are invalidations instead of gaps.
+#[pyfunction]
+pub(crate) fn set_repaired_outputs(
+    py: Python<'_>,
+    graph: &GraphBase,
+    routes: Vec<Bound<'_, RouteBase>>,
+) -> PyResult<()> {
+    let routes = routes.iter().map(|route| graph.index(py, route));
+    let routes = routes.collect::<PyResult<_>>()?;
+    graph.state().engine.set_repaired_outputs(routes);
+    Ok(())
+}
+
+/// Return the invalidations since the last call, each with the tag of its output and the producer that has caused it.
+#[pyfunction]
+pub(crate) fn take_invalid(graph: &GraphBase) -> Vec<(Tag, Tag, Gap)> {
+    let all = graph.state().engine.take_invalid().into_iter();
+    all.map(|(tag, gap)| (tag, gap.root, Gap(gap))).collect()
+}
+
+/// Return up to which time the results of some keys are final: for those that are not listed, and by full key.
+#[pyfunction]
+pub(crate) fn final_times(
+    graph: &GraphBase,
+    output: &Bound<'_, RouteBase>,
+    keys: Keys,
+) -> PyResult<(i64, HashMap<Option<String>, i64>)> {
+    let (route, scope) = (graph.index(output.py(), output)?, scope_of(&keys)?);
+    let times = graph.state().engine.final_times(route, &scope);
+    let listed = times.keys.into_iter();
+    let listed = listed.map(|(key, time)| (key.as_deref().map(Into::into), time));
+    Ok((times.others, listed.collect()))
+}
+
+/// Apply revisions of a route to the lookups whose table it is.
+#[pyfunction]
+pub(crate) fn correct_table(
+    graph: &GraphBase,
+    r: &Bound<'_, RouteBase>,
+    events: Vec<PyRef<'_, Event>>,
+) -> PyResult<()> {
+    let route = graph.index(r.py(), r)?;
+    let events: Vec<_> = events.iter().map(|event| event.inner.clone()).collect();
+    act(r.py(), graph, |engine| {
+        engine.correct_table(route, &events.iter().collect::<Vec<_>>());
+    })
+}
+
+/// Make this a graph that recomputes the results up to a time. Returns the producer and the route tag of its one origin.
+#[pyfunction]
+pub(crate) fn begin_batch_run(py: Python<'_>, graph: &GraphBase, until_ns: i64) -> PyResult<Tag> {
+    act(py, graph, |engine| engine.begin_batch_run(until_ns))?;
+    Ok(BATCH_PRODUCER)
+}
+
+/// The fields of `Observed`.
+type ObservedRow = (Option<String>, usize, Vec<i64>, i64);
+
+/// Return what a stage has seen in a batch run.
+#[pyfunction]
+pub(crate) fn observed_items(graph: &GraphBase, operator: u32, stage: usize) -> Vec<ObservedRow> {
+    let all = graph.state().engine.observed((operator, stage)).into_iter();
+    all.map(|it| {
+        (
+            it.key.as_deref().map(Into::into),
+            it.count,
+            it.times,
+            it.last,
+        )
+    })
+    .collect()
+}
+
+/// Return those of the events of a batch run for which a stage has failed since the last call, with the reasons.
+#[pyfunction]
+pub(crate) fn take_batch_failures<'py>(
+    graph: &GraphBase,
+    events: Vec<Bound<'py, Event>>,
+) -> Vec<(Bound<'py, Event>, String)> {
+    let failures = graph.state().engine.take_batch_failures().into_iter();
+    let mut failures: HashMap<_, _> = failures.rev().collect();
+    let events = events.into_iter();
+    let with_reason = |event: Bound<'py, Event>| {
+        let why = failures.remove(&event.get().inner.id())?;
+        Some((event, why))
+    };
+    events.filter_map(with_reason).collect()
+}
+
+/// The reach of an installed stage. See `meshfold_core::operator::reach`.
+#[pyclass(frozen, module = "meshfold_native")]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(crate) struct StageReach {
+    traits: Mutex<Traits>,
+    #[pyo3(get)]
+    kind: &'static str,
+    #[pyo3(get)]
+    memory: &'static str,
+    #[pyo3(get)]
+    memory_ns: i64,
+    #[pyo3(get)]
+    order: &'static str,
+    #[pyo3(get)]
+    needs_order: bool,
+    #[pyo3(get)]
+    retimes: bool,
+    #[pyo3(get)]
+    has_side_results: bool,
+    #[pyo3(get)]
+    looks_up_own_key: bool,
+    /// The names of the ports that have data.
+    #[pyo3(get)]
+    ports: Vec<&'static str>,
+}
+
+impl StageReach {
+    fn with_bounds<T>(&self, apply: impl FnOnce(&Bounds) -> T) -> Option<T> {
+        match &locked(&self.traits).reach {
+            Reach::Bounded(bounds) => Some(apply(bounds)),
+            Reach::Unbounded | Reach::Closed => None,
+        }
+    }
+}
+
+#[pymethods]
+impl StageReach {
+    #[new]
+    fn new(graph: &GraphBase, operator: u32, stage: usize) -> PyResult<Self> {
+        let traits = graph.state().engine.traits_of((operator, stage)).cloned();
+        let traits = traits.ok_or_else(|| PyValueError::new_err("there is no such stage"))?;
+        let (kind, bounds) = match &traits.reach {
+            Reach::Unbounded => ("unbounded", None),
+            Reach::Closed => ("closed", None),
+            Reach::Bounded(bounds) => ("bounded", Some(bounds)),
+        };
+        let own = bounds.map_or(Memory::Nothing, |it| it.memory);
+        let (memory, memory_ns) = match own {
+            Memory::Nothing => ("nothing", 0),
+            Memory::UntilPause { ns } => ("pause", ns),
+            Memory::Neighbours {
+                has_values,
+                silence,
+            } => (if has_values { "values" } else { "presence" }, silence),
+            Memory::Versions { waits, .. } => (if waits { "all_versions" } else { "versions" }, 0),
+        };
+        let ports = traits.ports.iter().copied();
+        Ok(Self {
+            kind,
+            memory,
+            memory_ns,
+            order: match bounds.map_or(Order::Any, |it| it.order) {
+                Order::Kept => "kept",
+                Order::ByKey => "by_key",
+                Order::Any => "any",
+            },
+            needs_order: bounds.is_some_and(|it| it.needs_order),
+            retimes: traits.retimes(),
+            has_side_results: traits.has_side_results,
+            looks_up_own_key: matches!(own, Memory::Versions { by_own_key, .. } if by_own_key),
+            ports: (ports.take(bounds.map_or(usize::MAX, |it| it.ports))).collect(),
+            traits: Mutex::new(traits),
+        })
+    }
+
+    fn affects(&self, since_ns: i64, until_ns: i64) -> (i64, i64) {
+        let bounded = self.with_bounds(|it| it.affects(since_ns, until_ns));
+        let lookahead = locked(&self.traits).lookahead();
+        bounded.unwrap_or((since_ns.saturating_sub(lookahead), i64::MAX))
+    }
+
+    fn needs(&self, since_ns: i64, until_ns: i64) -> (i64, i64) {
+        let bounded = self.with_bounds(|it| it.needs(since_ns, until_ns));
+        bounded.unwrap_or((i64::MIN, until_ns))
+    }
+
+    fn keys_behind(&self, port: usize, keys: Keys) -> PyResult<Keys> {
+        let scope = locked(&self.traits).keys_behind(port, &scope_of(&keys)?);
+        Ok(keys_of(&scope))
+    }
+
+    fn keys_before(&self, port: usize, keys: Keys) -> PyResult<Keys> {
+        let scope = locked(&self.traits).keys_before(port, &scope_of(&keys)?);
+        Ok(keys_of(&scope))
+    }
+}
