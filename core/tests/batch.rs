@@ -6,6 +6,7 @@ use meshfold_core::batch::{Columns, columns, decode, edit_meta, encode, scan};
 use meshfold_core::event::{Event, EventId, Extra, ParentRange};
 use meshfold_core::format_level::FormatLevel;
 use meshfold_core::origin::{BY_DEVICE, BY_KEY, FLAGS, Origin, OriginId};
+use meshfold_core::revision::{Revision, Version};
 use meshfold_core::taint::{join, normalize};
 use meshfold_core::text::{TEXT_BYTES_MAX, fitted};
 use proptest::prelude::*;
@@ -37,6 +38,23 @@ fn origin() -> impl Strategy<Value = Origin> {
     prop_oneof![Just(Origin::LOCAL), named]
 }
 
+fn revision() -> impl Strategy<Value = Revision> {
+    (0..4, 1u64.., 1u64..).prop_map(|(kind, seq, stamp)| {
+        let first = EventId {
+            producer: PRODUCER,
+            incarnation: LIFE,
+            route: ROUTE,
+            seq,
+        };
+        match kind {
+            0 => Revision::Addition,
+            1 => Revision::Overlap,
+            2 => Revision::Replacement(Version { first, stamp }),
+            _ => Revision::Withdrawal(Version { first, stamp }),
+        }
+    })
+}
+
 prop_compose! {
     fn event()(
         time in any::<i64>(), ingest in any::<i64>(), logical in any::<u64>(), epoch in any::<u64>(), qos in any::<u8>(),
@@ -45,11 +63,12 @@ prop_compose! {
         parents in prop::collection::vec((any::<[u8; 8]>(), 1u64..1000, 0u64..1000), 0..5), taints in any::<u64>(),
         payload in prop::option::of(prop::collection::vec(any::<u8>(), 0..40)), sampled in any::<bool>(),
         state in prop::option::of("[a-z=,]{1,20}"), origin in origin(), result in prop::option::of((1u64.., any::<bool>())),
-        width in prop::option::of(any::<u64>()),
+        width in prop::option::of(any::<u64>()), reading in prop_oneof![Just(0), any::<u64>()], revision in prop::option::of(revision()),
     ) -> Event {
         let (result, is_provisional) = result.unwrap_or_default();
         let extra = Extra {
-            logical, epoch, qos, trace, origin, result, is_provisional,
+            logical, epoch, qos, trace, origin, result, is_provisional, reading,
+            revision: revision.map(Arc::new),
             causality: cause.map(|seq| EventId { producer: PRODUCER, incarnation: LIFE, route: ROUTE, seq }),
             context: meshfold_core::trace_context::TraceContext::of_state(state.map(Into::into)).held(),
             key, correlation, operator, labels,
@@ -61,7 +80,7 @@ prop_compose! {
         let mut event = Event {
             route: ROUTE, producer: PRODUCER, incarnation: LIFE, time, ingest, sampled, taints: normalize(taints),
             extra: extra.held(),
-            payload: payload.map(Into::into),
+            payload: payload.filter(|_| !matches!(revision, Some(Revision::Withdrawal(_)))).map(Into::into),
             ..Event::default()
         };
         if let Some(width) = width {

@@ -42,6 +42,7 @@ mod placeholders;
 mod publish;
 mod queue;
 mod reading;
+mod reading_rows;
 mod records;
 mod repairs;
 mod replay;
@@ -175,6 +176,8 @@ mod meshfold_native {
         bound_taints, declare, find_event, kept, known_routes, published, redact, route_of,
         taint_bound, wall_ns,
     };
+    #[pymodule_export]
+    use crate::reading_rows::{ReadingRows, encode_reading, value_digest};
     #[pymodule_export]
     use crate::records::RecordCodec;
     #[pymodule_export]

@@ -259,7 +259,6 @@ def test_a_table_is_bounded_and_has_the_same_rows_after_each_restart():
         )
         store = {key: value for key, value in (store | table.take_values(16)).items() if value}
         table = ReadingTable("t", (value for key, value in store.items() if key != "t"), store.get("t"))
-        table.check_invariants()
         assert len(store) <= 19
         assert all(table.get(own).has(own.value) for own in readings[max(0, number - 15) : number + 1])
         assert all(own.identity in table or table.may_have_forgotten(own) for own in readings[:number])

@@ -22,8 +22,6 @@ class ReadingRun:
     offsets: list[bytes] = field(default_factory=list[bytes])
     #: the keys whose snapshots were left out, because they have not changed
     confirmed: list[str | None] = field(default_factory=list[str | None])
-    #: whether one of them has a `ReadingId`
-    has_ids: bool = False
     #: see `last_current`, for the first `_indexed` readings
     _current: dict[str | None, int] = field(default_factory=dict[str | None, int])
     _indexed: int = 0

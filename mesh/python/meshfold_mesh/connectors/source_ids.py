@@ -7,14 +7,16 @@ displaced them.
 
 import contextlib
 from collections.abc import Iterable, Sequence
+from typing import cast
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.ports.connectors import Reading
 from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.recent_ids import RecentIds
-from meshfold_mesh.durable.reading_table import IdScope, ReadingId, value_digest
+from meshfold_mesh.durable.reading_table import IdScope, ReadingId
 from meshfold_mesh.durable.reading_writer import ReadingWriter
+from meshfold_native import value_digest
 
 __all__ = ("SourceIds",)
 
@@ -32,8 +34,11 @@ class SourceIds:
         self._writer = writer
         self._earlier = RecentIds(prefix, options.ids_max, saved)
         self._has_versions = False
+        self._scope: IdScope = options.id_scope
         #: for the valid readings of this turn, by their object ids
         self._identified: dict[int, ReadingId] = {}
+        #: the same for those that are certainly first versions and have valid times, as `ReadingId.encoded`
+        self.new: dict[int, bytes] = {}
         #: the identities of those that only `RecentIds` can recognize
         self._repeats: set[bytes] = set()
 
@@ -46,18 +51,19 @@ class SourceIds:
         self._has_versions = level >= CORRECTIONS_LEVEL
         identified = self._identified = {}
         self._repeats = set()
+        self.new = {}
         if not self._has_versions:
             return
-        scope: IdScope = "value" if is_stamped and options.id_scope == "time" else options.id_scope
+        self._scope = "value" if is_stamped and options.id_scope == "time" else options.id_scope
+        if self._find_all_new(readings, now_ns):
+            return
         earlier: list[ReadingId] = []
         for reading in readings:
             if reading.id is not None and reading.quality == "good":
                 # The source rejects an invalid reading afterwards.
                 with contextlib.suppress(MeshfoldError, ValueError, TypeError, OverflowError):
-                    time_ns = options.checked_time(reading.time, now_ns)
-                    payload = options.route.encode_value(reading.value)
-                    own = identified[id(reading)] = ReadingId.of(
-                        reading.id, None, reading.key, time_ns, payload, scope
+                    own = identified[id(reading)] = self._identify(
+                        reading, options.checked_time(reading.time, now_ns)
                     )
                     if (
                         self._earlier
@@ -75,9 +81,49 @@ class SourceIds:
                 if not is_searched or own.scope != "time" or own.identity in writer.unchecked
             }
 
+    def _find_all_new(self, readings: Sequence[Reading], now_ns: int) -> bool:
+        """Fill `new` in the usual case, in which all readings are valid and new. Return whether they are."""
+        options = self._options
+        encoded = (
+            None
+            if self._earlier
+            else self._writer.table.rows.new_readings(options.route, list(readings), self._scope)
+        )
+        if encoded is None:
+            return False
+        if times := [cast("int", reading.time) for reading in readings if reading.time is not None]:
+            try:
+                options.checked_time(max(times), now_ns)
+                if (options.checked_time(min(times), now_ns) or 0) < self._writer.unknown_until_ns:
+                    return False
+            except MeshfoldError:
+                return False
+        self.new = dict(zip(map(id, readings), encoded, strict=True))
+        return True
+
+    @property
+    def has_any(self) -> bool:
+        """Whether a reading of this turn has a `ReadingId`."""
+        return bool(self.new or self._identified)
+
+    def encoded(self, reading: Reading) -> bytes:
+        """Return `ReadingId.encoded` for a reading that can become an event, and otherwise nothing."""
+        return self.new.get(id(reading)) or (b"" if (own := self.of(reading)) is None else own.encoded)
+
+    def is_known(self, reading: Reading) -> bool:
+        """Return whether the table has another version of a reading."""
+        return (own := self.of(reading)) is not None and own.identity in self._writer.table
+
     def of(self, reading: Reading) -> ReadingId | None:
         """Return the id of a reading that can become an event."""
+        if id(reading) in self.new:
+            return self._identify(reading, cast("int | None", reading.time))
         return self._identified.get(id(reading))
+
+    def _identify(self, reading: Reading, time_ns: int | None) -> ReadingId:
+        assert reading.id is not None
+        payload = self._options.route.encode_value(reading.value)
+        return ReadingId.of(reading.id, None, reading.key, time_ns, payload, self._scope)
 
     def is_repeat(self, reading: Reading) -> bool:
         """Return whether a reading was read before. One that cannot become an event is recorded."""
@@ -88,7 +134,7 @@ class SourceIds:
         if (own := self.of(reading)) is not None:
             return own.identity in self._repeats or self._writer.is_repeat(own)
         time = reading.time if self._options.id_scope == "time" else None
-        identity = b"!" + value_digest(
+        identity = b"no event" + value_digest(
             ascii((reading.key, reading.id, time, reading.quality, reading.value)).encode()
         )
         if identity in self._writer.table:
@@ -99,5 +145,6 @@ class SourceIds:
     def take_values(self) -> dict[str, bytes]:
         """Return the store updates for the transaction."""
         self._identified = {}
+        self.new = {}
         values = self._writer.take_values() | self._earlier.take_values()
         return values | self._earlier.clear() if self._writer.table.is_full else values

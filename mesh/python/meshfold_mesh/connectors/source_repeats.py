@@ -10,10 +10,11 @@ from typing import Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.ports.connectors import Reading, Readings
 from meshfold_mesh.connectors.source_gaps import SourceGaps
+from meshfold_mesh.connectors.source_ids import SourceIds
 from meshfold_mesh.connectors.source_origins import own_time_ns
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.history.stored_events import digest_of
-from meshfold_mesh.durable.reading_table import ReadingId
+from meshfold_mesh.durable.reading_table import version_digest
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 
 __all__ = ("SourceRepeats",)
@@ -84,35 +85,32 @@ class SourceRepeats:
             self._gaps.add("retired", *times_ns)
         return max(starts, default=None)
 
-    def _has_id_alone(self, reading: Reading, own: ReadingId) -> bool:
+    def _has_id_alone(self, reading: Reading, ids: SourceIds) -> bool:
         """Return whether an event from below the format level of corrections seems to be this reading."""
         stored = self._earlier.stored
         if stored is None or not stored.has_offset(digest_of(self._name, reading.key, reading.id)):
             return False
-        return own.scope != "time" or stored.has_time(reading.key, own.time_ns or 0)
+        own = ids.of(reading)
+        return own is None or own.scope != "time" or stored.has_time(reading.key, own.time_ns or 0)
 
-    def is_repeat(
-        self, reading: Reading, time_ns: int | None, now_ns: int, own: ReadingId | None, *, is_new: bool
-    ) -> bool:
-        """Set `digest`, and return whether the next reading is stored.
-
-        :param is_new: False if another version of it is known, whose value may be unknown
-        """
-        self._set_digest(reading, time_ns, own)
-        if not is_new:
-            return self._earlier.stored is not None and self._earlier.stored.has_offset(self.digest)
-        return self._is_stored(reading, time_ns, now_ns) if self._until_ns or self.elected_ns else False
-
-    def _set_digest(self, reading: Reading, time_ns: int | None, own: ReadingId | None) -> None:
+    def is_repeat(self, reading: Reading, time_ns: int | None, now_ns: int, ids: SourceIds) -> bool:
+        """Set `digest`, and return whether the next reading is stored."""
         self.digest = b""
-        if own is not None and not self._has_id_alone(reading, own):
-            self.digest = digest_of(self._name, own.identity, own.value)
-        elif reading.id is not None:
-            self.digest = digest_of(self._name, reading.key, reading.id)
+        if reading.id is not None:
+            encoded = b"" if self._has_id_alone(reading, ids) else ids.encoded(reading)
+            self.digest = (
+                version_digest(encoded) if encoded else digest_of(self._name, reading.key, reading.id)
+            )
         elif reading.position is not None:
             self._index = self._index + 1 if reading.position == self._position else 0
             self._position = reading.position
             self.digest = digest_of(self._name, reading.position, self._index, time_ns)
+        if not (self._until_ns or self.elected_ns):
+            return False
+        if ids.is_known(reading):
+            # The values of its stored versions may be unknown.
+            return self._earlier.stored is not None and self._earlier.stored.has_offset(self.digest)
+        return self._is_stored(reading, time_ns, now_ns)
 
     def _is_stored(self, reading: Reading, time_ns: int | None, now_ns: int) -> bool:
         stored = self._earlier.stored

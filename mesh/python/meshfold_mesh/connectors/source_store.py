@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
-from typing import Any, Final, Literal, Unpack
+from typing import Any, Final, Literal, Unpack, cast
 
 import msgspec
 
@@ -39,7 +39,6 @@ from meshfold_mesh.connectors.source_outages import SourceOutages
 from meshfold_mesh.connectors.source_repeats import STAMP_NS, SourceRepeats
 from meshfold_mesh.durable.disk.committer import Committer
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
-from meshfold_mesh.durable.reading_table import KnownReading
 from meshfold_mesh.durable.reading_writer import ReadingWriter
 from meshfold_mesh.durable.writing.outage import outage_reports
 from meshfold_mesh.durable.writing.outgoing import DurablePublisher
@@ -394,16 +393,16 @@ class SourceStore:
         """
         route = self._options.route
         repeats = self._repeats
+        ids = self._ids
         valid_keys = self._valid_keys
         run = ReadingRun()
         # The readings of one response share their time.
         time = time_ns = None
         for reading in readings:
             key = reading.key
-            if reading.id is not None and self._ids.is_repeat(reading):
+            if reading.id is not None and not ids.new and ids.is_repeat(reading):
                 self._skip(reading, run)
                 continue
-            own = None if reading.id is None else self._ids.of(reading)
             if reading.quality == "refused":
                 return run, (reading, reading.reason)
             try:
@@ -412,22 +411,22 @@ class SourceStore:
                 if reading.quality != "good":
                     return run, (reading, None)
                 if reading.time is not time:
-                    time_ns = self._options.checked_time(reading.time, now_ns)
                     time = reading.time
+                    time_ns = (
+                        cast("int | None", time) if ids.new else self._options.checked_time(time, now_ns)
+                    )
                 if type(reading.value) not in _NUMBERS:
                     _check_size(route, reading.value)
-                is_new = own is None or own.identity not in self._writer.table
-                if (
-                    repeats is not None and repeats.is_repeat(reading, time_ns, now_ns, own, is_new=is_new)
-                ) or (reading.kind != "change" and self._is_known(reading, time_ns, run, now_ns)):
+                if (repeats is not None and repeats.is_repeat(reading, time_ns, now_ns, ids)) or (
+                    reading.kind != "change" and self._is_known(reading, time_ns, run, now_ns)
+                ):
                     self._skip(reading, run)
                     continue
             except _INVALID as error:
                 return run, (reading, str(error) if is_valid_key(key) else _INVALID_KEY)
             run.readings.append(reading)
             run.times.append(time_ns)
-            run.offsets.append(repeats.digest if repeats is not None and is_new else b"")
-            run.has_ids |= own is not None
+            run.offsets.append(repeats.digest if repeats is not None else b"")
         return run, None
 
     def _skip(self, repeat: Reading, run: ReadingRun) -> None:
@@ -468,40 +467,31 @@ class SourceStore:
         """Publish readings in columns, and add the changes of quality.
 
         A reading that has to wait, has a trace or is invalid is published on its own, with those after it.
-        Readings with ids are not published in columns.
+        So are readings with ids, unless all are new.
         """
         route = self._options.route
-        index = 0
-        while index < len(run.readings):
-            before_seq = self._graph.flow.published(route)
+        before_seq = self._graph.flow.published(route)
+        # The end of an outage needs the time of its event.
+        if not (self._outages and None in run.times):
             with contextlib.suppress(*_INVALID):
-                if run.has_ids:
-                    self._publish_new(run, index)
-                # The end of an outage needs the time of its event.
-                elif not index and run.is_uniform and not (self._outages and run.times[0] is None):
+                if self._ids.new:
+                    self._publish_new(run)
+                elif run.is_uniform and not self._ids.has_any:
                     run.publish(self._graph, route)
-            if count := self._graph.flow.published(route) - before_seq:
-                self._attributions[route.address].count(count)
-                self._record(run.part(index, index + count), before_seq + 1, changes, now_ns, now_s)
-                index += count
-            if index < len(run.readings):
-                single = run.part(index, index + 1)
-                if (event := await self._publish_one(single)) is not None:
-                    self._record(single, event.seq, changes, now_ns, now_s, event.time)
-                index += 1
+        count = self._graph.flow.published(route) - before_seq
+        self._attributions[route.address].count(count)
+        self._record(run.part(0, count), before_seq + 1, changes, now_ns, now_s)
+        for index in range(count, len(run.readings)):
+            single = run.part(index, index + 1)
+            if (event := await self._publish_one(single)) is not None:
+                self._record(single, event.seq, changes, now_ns, now_s, event.time)
 
-    def _publish_new(self, run: ReadingRun, start: int) -> None:
-        """Publish the readings from an index on, as long as they are first versions with ids."""
-        writer = self._writer
-        route = self._options.route
-        for index in range(start, len(run.readings)):
-            reading = run.readings[index]
-            own = self._ids.of(reading)
-            if own is None or own.identity in writer.table or (self._outages and own.time_ns is None):
-                return
-            envelope = writer.first_envelope(own, _envelope(reading, own.time_ns))
-            event = self._graph.try_publish(route, reading.value, **envelope)
-            writer.table.put(own.identity, KnownReading.of(own, event))
+    def _publish_new(self, run: ReadingRun) -> None:
+        """Publish as many readings of `SourceIds.new` as the route has room for."""
+        new = self._ids.new
+        rows = zip(run.readings, run.times, strict=True)
+        readings = [(new[id(own)], own.value, own.key, time_ns) for own, time_ns in rows]
+        self._writer.table.rows.publish_new(self._graph, self._options.route, readings)
 
     async def _publish_one(self, single: ReadingRun) -> Event[Any] | None:
         """Publish a run of one reading. Return its event, if that is a first version."""

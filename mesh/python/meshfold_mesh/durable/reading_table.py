@@ -4,42 +4,37 @@ Each transaction saves only the rows that it has changed, as one chunk. When the
 the table keeps the bounds of their event times, so that it knows which readings only the store can have.
 """
 
-import hashlib
 import struct
-import zlib
-from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final, Literal, NamedTuple
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
-from meshfold_core.ports.invariants import register_invariants
 from meshfold_core.record_codec import VersionedCodec
 from meshfold_mesh.durable.disk.local_store import REMOVED
+from meshfold_native import ReadingRows, encode_reading, value_digest
 
-__all__ = ("IDS_DEFAULT", "IdScope", "KnownReading", "ReadingId", "ReadingTable", "value_digest")
+__all__ = ("IDS_DEFAULT", "IdScope", "KnownReading", "ReadingId", "ReadingTable", "version_digest")
 
 #: The readings that a table keeps, unless the sources of its route say otherwise.
 IDS_DEFAULT: Final = 100_000
 #: The versions of one reading whose repeats are recognized: the first, and the newest ones.
 VERSIONS_MAX: Final = 64
-#: Keys share this many bounds.
-_BOUNDS_MAX: Final = 16_384
 _DIGEST_BYTES: Final = 8
-#: The number of its chunk. The row of an event continues with `_EVENT`, and the digests of its values.
-_CHUNK_NUMBER: Final = struct.Struct(">Q")
-_EVENT: Final = struct.Struct(">H8s8sQqQ")
+#: `reading_rows.rs` describes these layouts. The digests of its values follow the fields of a row.
+_READING: Final = struct.Struct(">16s8sHq")
+_ROW: Final = struct.Struct(">H8s8sQqQ")
 
-_CHUNK: Final = VersionedCodec("readings.chunk", tuple[int, dict[bytes, bytes]], since=CORRECTIONS_LEVEL)
+_CHUNK: Final = VersionedCodec("readings.chunk", tuple[int, bytes], since=CORRECTIONS_LEVEL)
 _FORGOTTEN: Final = VersionedCodec("readings.forgotten", dict[int, tuple[int, int]], since=CORRECTIONS_LEVEL)
 
 #: What else identifies a reading, besides its device, key and id: its time, its value, or nothing.
 type IdScope = Literal["time", "value", "record"]
 
 
-def value_digest(payload: bytes) -> bytes:
-    """Return the digest by which a table recognizes a value."""
-    return hashlib.blake2s(payload, digest_size=_DIGEST_BYTES).digest()
+def version_digest(encoded: bytes) -> bytes:
+    """Return a digest of the identity and the value in `ReadingId.encoded`."""
+    return value_digest(encoded[: 3 * _DIGEST_BYTES])
 
 
 class ReadingId(NamedTuple):
@@ -58,6 +53,8 @@ class ReadingId(NamedTuple):
     scope: IdScope
     #: the place of its key among the bounds
     slot: int
+    #: all of that, as `ReadingRows.new_readings` returns it
+    encoded: bytes
 
     @classmethod
     def of(
@@ -70,18 +67,22 @@ class ReadingId(NamedTuple):
         scope: IdScope = "time",
     ) -> ReadingId:
         """Return it for the encoded value of a reading. Without a time, the scope `time` becomes `value`."""
-        full_key = ascii((device, key)).encode()
-        digest = value_digest(full_key + str(own_id).encode(errors="backslashreplace"))
-        value = b"" if payload is None else value_digest(payload)
-        if scope == "record":
-            identity = digest
-        elif scope == "time" and time_ns is not None:
-            identity = digest + time_ns.to_bytes(8, signed=True)
-        else:
-            scope = "value"
-            identity = b"%b=%b" % (digest, value)
-        slot = zlib.crc32(full_key) % _BOUNDS_MAX
-        return cls(device, key, time_ns, int.from_bytes(digest) or 1, identity, value, scope, slot)
+        scope = "value" if scope == "time" and time_ns is None else scope
+        text = str(own_id).encode(errors="backslashreplace")
+        encoded = encode_reading(text, device, key, time_ns, payload or b"", scope)
+        identity, value, slot, _ = _READING.unpack(encoded)
+        value = b"" if payload is None else value
+        return cls(
+            device,
+            key,
+            time_ns,
+            int.from_bytes(identity[:_DIGEST_BYTES]),
+            identity,
+            value,
+            scope,
+            slot,
+            encoded,
+        )
 
 
 class KnownReading(NamedTuple):
@@ -125,25 +126,10 @@ class ReadingTable:
 
     def __init__(self, name: str, chunks: Iterable[bytes] = (), forgotten: bytes | None = None) -> None:
         self._name = name
-        #: the number and the identities of each chunk, oldest first
-        self._chunks = deque[tuple[int, list[bytes]]]()
-        self._rows: dict[bytes, bytes] = {}
-        for number, rows in sorted(map(_CHUNK.decode, chunks), key=lambda chunk: chunk[0]):
-            self._chunks.append((number, list(rows)))
-            self._rows |= rows
-        self._saved_rows = sum(len(identities) for _, identities in self._chunks)
-        self._changed: dict[bytes, bytes] = {}
-        self._next = _CHUNK_NUMBER.pack(self._chunks[-1][0] + 1 if self._chunks else 0)
-        #: by slot: the bounds of the times of the readings that were removed
-        self._forgotten = _FORGOTTEN.decode(forgotten) if forgotten else {}
+        bounds = _FORGOTTEN.decode(forgotten) if forgotten else {}
+        self.rows = ReadingRows(sorted(map(_CHUNK.decode, chunks)), bounds)
         #: whether chunks were removed in this run
         self.is_full = False
-        register_invariants(self)
-
-    def check_invariants(self) -> None:
-        """Assert that each row belongs to a chunk."""
-        assert self._saved_rows == sum(len(identities) for _, identities in self._chunks)
-        assert len(self._rows) <= self._saved_rows + len(self._changed)
 
     @staticmethod
     def chunks_of(name: str) -> str:
@@ -151,50 +137,29 @@ class ReadingTable:
         return f"{name}/"
 
     def __contains__(self, identity: bytes) -> bool:
-        return identity in self._rows
+        return self.rows.get(identity) is not None
 
     def get(self, reading: ReadingId) -> KnownReading | None:
         """Return what it knows of a reading."""
-        if (row := self._rows.get(reading.identity)) is None:
-            return None
-        values = row[_CHUNK_NUMBER.size + _EVENT.size :]
-        return KnownReading._make((*_EVENT.unpack_from(row, _CHUNK_NUMBER.size), values))
+        row = self.rows.get(reading.identity)
+        return KnownReading._make((*_ROW.unpack_from(row), row[_ROW.size :])) if row else None
 
     def put(self, identity: bytes, known: KnownReading | None) -> None:
         """Record a reading, or with None one that has not become an event."""
-        row = self._next if known is None else self._next + _EVENT.pack(*known[:-1]) + known.values
-        self._rows[identity] = self._changed[identity] = row
+        self.rows.put(identity, b"" if known is None else _ROW.pack(*known[:-1]) + known.values)
 
     def may_have_forgotten(self, reading: ReadingId) -> bool:
         """Return whether a reading with this key and time may have been removed."""
-        bounds = self._forgotten.get(reading.slot)
-        return bounds is not None and bounds[0] <= (reading.time_ns or 0) <= bounds[1]
+        return self.rows.may_have_forgotten(reading.slot, reading.time_ns or 0)
 
     def take_values(self, rows_min: int) -> dict[str, bytes]:
         """Return the store updates that save the changes, and keep at least the last `rows_min` rows."""
-        if not self._changed:
+        if (chunk := self.rows.take_chunk()) is None:
             return {}
-        (number,) = _CHUNK_NUMBER.unpack(self._next)
-        values = {f"{self._name}/{number}": _CHUNK.encode((number, self._changed), CORRECTIONS_LEVEL)}
-        self._chunks.append((number, list(self._changed)))
-        self._saved_rows += len(self._changed)
-        self._changed = {}
-        self._next = _CHUNK_NUMBER.pack(number + 1)
+        values = {f"{self._name}/{chunk[0]}": _CHUNK.encode(chunk, CORRECTIONS_LEVEL)}
         # The bounds are saved as a whole, so many chunks go at once.
-        if self._saved_rows - len(self._chunks[0][1]) >= rows_min + rows_min // 8:
-            while self._saved_rows - len(self._chunks[0][1]) >= rows_min:
-                values[f"{self._name}/{self._remove_oldest()}"] = REMOVED
-            values[self._name] = _FORGOTTEN.encode(self._forgotten, CORRECTIONS_LEVEL)
+        if removed := self.rows.trim(rows_min, rows_min + rows_min // 8):
+            values |= {f"{self._name}/{number}": REMOVED for number in removed}
+            values[self._name] = _FORGOTTEN.encode(self.rows.forgotten, CORRECTIONS_LEVEL)
             self.is_full = True
         return values
-
-    def _remove_oldest(self) -> int:
-        number, identities = self._chunks.popleft()
-        self._saved_rows -= len(identities)
-        own = _CHUNK_NUMBER.pack(number)
-        for identity in identities:
-            if self._rows[identity].startswith(own) and len(row := self._rows.pop(identity)) > len(own):
-                slot, *_, time_ns, _ = _EVENT.unpack_from(row, len(own))
-                first_ns, last_ns = self._forgotten.get(slot, (time_ns, time_ns))
-                self._forgotten[slot] = min(first_ns, time_ns), max(last_ns, time_ns)
-        return number

@@ -25,11 +25,11 @@ from meshfold_mesh.durable.reading_table import (
     KnownReading,
     ReadingId,
     ReadingTable,
-    value_digest,
 )
 from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.replicas import member_of
+from meshfold_native import value_digest
 
 __all__ = ("PublishEvent", "ReadingWriter")
 
@@ -95,16 +95,20 @@ class ReadingWriter:
         """Return the store updates for the transaction of this turn."""
         return self.table.take_values(max(self.limits.values(), default=IDS_DEFAULT))
 
-    def missing(self, readings: Iterable[ReadingId]) -> list[ReadingId]:
-        """Return the readings that the table lacks, although this member may have stored them."""
+    @property
+    def unknown_until_ns(self) -> int:
+        """The event time before which this member may have stored readings that the table has never had."""
         me = self._me
         until_ns = 0 if me.predecessors is None else me.predecessors.replaced_ms * 10**6
         if (restore := self._routes.log.restores.found.get(self.route.address)) is not None:
             until_ns = max(until_ns, restore.found_ns)
         if me.context.temporary_state:
             until_ns = max(until_ns, me.earlier_runs_end_ns)
-        if member_of(me.name) != me.name:
-            until_ns = 2**63
+        return until_ns if member_of(me.name) == me.name else 2**63
+
+    def missing(self, readings: Iterable[ReadingId]) -> list[ReadingId]:
+        """Return the readings that the table lacks, although this member may have stored them."""
+        until_ns = self.unknown_until_ns
         table = self.table
         return [
             reading
@@ -158,8 +162,7 @@ class ReadingWriter:
         """Return whether a version of a reading has its value."""
         return (known := self.table.get(reading)) is not None and known.has(reading.value)
 
-    def first_envelope(self, reading: ReadingId, envelope: dict[str, Any]) -> dict[str, Any]:
-        """Return the envelope with which a reading is published as a first version."""
+    def _first_envelope(self, reading: ReadingId, envelope: dict[str, Any]) -> dict[str, Any]:
         envelope["_reading"] = reading.digest
         if reading.identity in self.unchecked:
             envelope["taints"] = [*(envelope.get("taints") or ()), Taint.DELIVERY_DUPLICATED]
@@ -185,7 +188,7 @@ class ReadingWriter:
         if known is not None:
             # A record has moved to another time.
             await self._correct(reading, known, WITHDRAWN, {}, publish)
-        event = await publish(value, self.first_envelope(reading, envelope))
+        event = await publish(value, self._first_envelope(reading, envelope))
         first = KnownReading.of(reading, event)
         if known is not None:
             first = first._replace(values=known.with_version(0, reading.value).values)
