@@ -467,7 +467,9 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
         queries.append(query)
 
     await office.store(64 * KIB)
-    monkeypatch.setattr(parts_of(office.node).store.routes.log.readers.downlink, "pull", withhold)
+    downlink = parts_of(office.node).store.routes.log.readers.downlink
+    pull = downlink.pull
+    monkeypatch.setattr(downlink, "pull", withhold)
     office.read(handler)
     await office.mesh.until(lambda: queries)
     thief = parts_of(office.plant)
@@ -481,6 +483,8 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
     await office.mesh.advance(0.5)
     assert [message.data for message in stolen] == [b""]
     assert not office.got
+    # A new handler also looks for stored corrections.
+    monkeypatch.setattr(downlink, "pull", pull)
     await office.node.admin.query(DURABLE_PULL, query)
     await office.has_all(1)
 

@@ -6,6 +6,7 @@ connection stays saturated while little is queued.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -74,6 +75,8 @@ class CongestionWindow:
         self._ended_at = 0.0
         #: whether the last transfer was queued for longer than it should
         self.is_congested = False
+        #: the throughput during the last transfer
+        self.bytes_per_s = math.inf
 
     @property
     def size_bytes(self) -> int:
@@ -161,7 +164,7 @@ class CongestionWindow:
         round_trip_s = self.round_trip_s
         elapsed_s = max(_now() - transfer.began_at, 1e-6)
         delivered_bytes = self._delivered_bytes - transfer.delivered_bytes
-        bytes_per_s = delivered_bytes / elapsed_s
+        bytes_per_s = self.bytes_per_s = delivered_bytes / elapsed_s
         queue_s = max(self._queue_s, self._queue_round_trips * round_trip_s)
         if bytes_per_s > FAST_BYTES_PER_S:
             queue_s = max(queue_s, FAST_QUEUE_S)

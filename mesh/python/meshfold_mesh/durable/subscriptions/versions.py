@@ -23,6 +23,7 @@ from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
+from meshfold_mesh.durable.summary import BLOCK_BYTES_MIN
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_native import batch_corrections, correction_indices
 
@@ -30,8 +31,10 @@ __all__ = ("VERSIONS_MAX", "CorrectionScan", "VersionFilter")
 
 #: The corrections that a reader knows at once. It takes further ones of its backlog for second versions.
 VERSIONS_MAX: Final = 200_000
-#: Seconds without progress after which a scan does without the index.
-INDEX_S: Final = 10.0
+#: The entries that no summary covers yet are downloaded twice, unless that takes more than these seconds.
+#: The size is that of a writer's last block.
+UNINDEXED_S: Final = 5.0
+UNINDEXED_BYTES: Final = 1024 * 1024
 
 
 class CorrectionScan:
@@ -80,13 +83,20 @@ class CorrectionScan:
         return stored
 
     async def _read_indexed(self, take: Callable[[Batch], None]) -> None:
-        scanner = Scanner(self._log, self._refusals, self._route, INDEX_S)
+        scanner = Scanner(self._log, self._refusals, self._route, None)
 
         async def query() -> None:
             if (index := await scanner.index()) is None:
                 return
             await index.load(scanner.on_progress)
-            plan = index.plan([block for block in index.blocks if block.summary.corrections])
+            size_bytes = min(UNINDEXED_BYTES, sum(state.size_bytes for state in index.states.values()))
+            affordable_bytes = max(
+                BLOCK_BYTES_MIN, UNINDEXED_S * self._log.readers.downlink.window.bytes_per_s
+            )
+            wanted = [block for block in index.blocks if block.summary.corrections]
+            plan = index.plan(wanted, unindexed=size_bytes <= affordable_bytes)
+            if not plan.ranges:
+                return
             settings = ReaderSettings(payloads=False, counts_rejections=False, selection=(None, None, None))
             async with scanner.read(index, plan, ReaderOffset(), settings) as batches:
                 async for batch in batches:
