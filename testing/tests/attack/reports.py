@@ -76,7 +76,8 @@ class Reports:
         return _varint(number) + self._fields(_split(fields))
 
     def _fields(self, fields: list[str]) -> bytes:
-        return b"".join(self._value(field.rpartition(": ")[2]) for field in fields)
+        encoded = (field for field in fields if not field.startswith("#[serde(skip)]"))
+        return b"".join(self._value(field.rpartition(": ")[2]) for field in encoded)
 
     def _value(self, kind: str) -> bytes:
         dice = self._dice
