@@ -133,7 +133,7 @@ impl Engine {
         for id in &self.routes[route].edges {
             match &self.edges[id].kind {
                 Kind::Port(node, stage, port, _) => {
-                    readers.push(Next::Into((*node, *stage), *port))
+                    readers.push(Next::Into((*node, *stage), *port));
                 }
                 Kind::Forward(sink, _) => readers.push(Next::Route(*sink)),
                 Kind::Mail(mail) => readers.extend(mail.sinks.iter().map(|it| Next::Route(it.2))),

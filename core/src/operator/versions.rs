@@ -220,7 +220,9 @@ impl Versions {
     ///
     /// * `key`: that of its row, if that is known
     pub(super) fn find(&self, key: Option<&Key>, like: &Item) -> Option<&Item> {
-        let is_same = |it: &&Item| (it.id, it.time) == (like.id, like.time);
+        // A connection to the port of an actor gives the version another id.
+        let is_same =
+            |it: &&Item| it.time == like.time && (it.id == like.id || it.cause == Some(like.id));
         if let Some(key) = key {
             let Version::Found(found) = self.at(key, like.time)? else {
                 return None;

@@ -3,18 +3,21 @@
 import asyncio
 from collections import Counter
 from itertools import product
+from pathlib import Path
 from random import Random
 
 import pytest
 
 import meshfold as mf
-from meshfold.actors import Network, template
+from meshfold.actors import Actor, Effects, In, Network, Out, Tick, template
 from meshfold.core import Graph, increase, time_weighted_mean
+from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks
-from meshfold_core.kernel.kernel import set_hooks
+from meshfold_core.kernel.kernel import hooks_of, set_hooks
 from meshfold_core.model.clocks import ManualClock
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.operators import expressions
+from meshfold_core.operators.savepoints import Savepoints
 from meshfold_mesh.consumers.corrections.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, key_text
 from meshfold_mesh.consumers.corrections.reach import Reach
 from meshfold_mesh.consumers.corrections.recompute import StoredInput, recompute
@@ -30,6 +33,7 @@ from meshfold_native import (
     push_events,
     push_progress,
     report_gaps,
+    set_batch_origins,
     set_repaired_outputs,
     set_storage_time,
     take_gaps,
@@ -86,6 +90,23 @@ def or_zero(left, right):
 
 WINDOW = ("window", {"width": "20s", "aggregate": "sum"})
 OF_PAIR = ("compute", {"expression": "left * 1000 + right"})
+GATEWAY = b"""
+format = "meshfold-network/1"
+name = "line"
+connections = [
+    { source = "load", sink = "scaled.in" },
+    { source = "scaled.out", sink = "used.in" },
+    { source = "used.out", sink = "totals" },
+]
+
+[routes]
+load = { address = "plant/in/left", schema = "float", retention = "7d" }
+totals = { address = "plant/out/results", schema = "float", retention = "7d" }
+
+[actors]
+scaled = { use = "compute", config = { expression = "value * 2" } }
+used = { use = "window", config = { width = "20s", aggregate = "increase" } }
+"""
 KINDS = {
     "map": piped(lambda p: p.map(lambda n: n + 1).filter(mf.value > 3).flat_map(lambda n: [n, -n])),
     "tumbling": piped(lambda p: p.tumbling_window("20s", aggregate=SUM)),
@@ -113,6 +134,7 @@ KINDS = {
         lambda p: p.lookup_join(RIGHT, or_zero, missing="none").tumbling_window("20s", aggregate=SUM)
     ),
     "lookup by": piped(lambda p: p.lookup_join(RIGHT, or_zero, key_by=(mf.key, mf.key), missing="none")),
+    "waiting lookup": piped(lambda p: p.lookup_join(RIGHT, PAIR, missing="wait", wait="5s")),
     "event_time": piped(
         lambda p: p.tumbling_window("20s", aggregate=SUM, event_time=expressions.event_time - 7 * SECOND),
     ),
@@ -138,6 +160,9 @@ KINDS = {
     "network join": network(("join", {"within": "12s"}), OF_PAIR, WINDOW, right=True),
     "network lookup": network(("lookup_join", {"missing": "drop"}), OF_PAIR, WINDOW, right=True),
     "network session": network(("window", {"gap": "14s", "aggregate": "sum"})),
+    "gateway file": lambda graph: Plan(Path("line.toml"), GATEWAY, GatewayEnvironment(Effects())).install(
+        graph
+    ),
     "network resample": network(("resample", {"every": 15})),
 }
 
@@ -163,7 +188,7 @@ class Run:
         self.graph.observe(OUT, self.results.append)
         if repaired is not None:
             set_repaired_outputs(self.graph, repaired)
-        set_storage_time(self.graph, T0 + 86_400 * SECOND)
+        set_storage_time(self.graph, T0 + 2 * 86_400 * SECOND)
         self.stored = {route: [] for route in self.wiring.inputs}
         self.gaps = []
         self.reads = []
@@ -173,27 +198,42 @@ class Run:
         for graph in (self.graph, *self._writers.values()):
             graph.close()
 
-    def write(self, route, writer, publish):
+    def write(self, route, writer, publish, published=None):
         if writer not in self._writers:
             self._writers[writer] = Graph(producer=writer.encode().ljust(8), clock=ManualClock(T0))
         graph = self._writers[writer]
         with graph.links.tap(route) as tap:
             publish(graph)
             batch = tap.drain()
-        return batch_events(route, batch.meta, batch.payload, batch.producer, batch.incarnation, ())[0]
+        meta = batch.meta
+        if published is not None:
+            meta = set_batch_origins(meta, "device", published_ns=T0 + published * SECOND)
+        return batch_events(route, meta, batch.payload, batch.producer, batch.incarnation, ())[0]
 
-    def send(self, second, value=1.0, *, route=LEFT, writer="a", device=None, key="k"):
+    def send(self, second, value=1.0, *, route=LEFT, writer="a", device=None, key="k", published=None):
         if route not in self.stored:
             return None
         time = T0 + int(second * SECOND)
         event = self.write(
-            route, writer, lambda g: g.publish(route, value, time=time, device=device, key=key)
+            route, writer, lambda g: g.publish(route, value, time=time, device=device, key=key), published
         )
         self.stored[route].append(event)
         push_events(self.graph, route, [event])
         for tap in self.taps:
             tap.drain()
         return event
+
+    def revise(self, old, value):
+        """Replace an event, or withdraw it if there is no value."""
+        route = old.route
+        same = {"time": old.time, "device": old.device, "key": old.key, "_replaces": old}
+        if value is None:
+            revision = self.write(route, "office", lambda graph: publish_withdrawal(graph, route, **same))
+        else:
+            revision = self.write(route, "office", lambda graph: graph.publish(route, value, **same))
+        self.stored[route] = [own for own in self.stored[route] if own is not old]
+        self.stored[route] += [] if value is None else [revision]
+        correct_table(self.graph, route, [revision])
 
     def report(self, report, writer="a"):
         push_progress(self.graph, LEFT, report.encode(), writer.encode().ljust(8), LEFT.tag)
@@ -262,6 +302,9 @@ def test_recomputing_any_range_of_an_undisturbed_run_gives_its_results(start, ki
     run = start(KINDS[kind])
     assert run.reach.outcome == "recomputed"
     begin(run)
+    for device, key in product("ab", ("x", "y", "end")) if kind == "waiting lookup" else ():
+        # A first version applies to all earlier items, also to those that have waited in vain.
+        run.send(0, route=RIGHT, writer=device, device=device, key=key)
     for second, value, options in readings(dice):
         run.send(second, value, **options)
     end(run)
@@ -308,16 +351,42 @@ def test_every_result_that_late_input_changes_is_covered_by_an_invalidation(star
         assert [e for e in run.results[count:] if e.time <= listed.get(key_text(e), FIRST_NS)] == []
     assert final_times(run.graph, OUT, ALL_KEYS)[0] > EVERYTHING.until_ns
     assert [gap for *_, gap in take_gaps(run.graph) if gap.cause.startswith("late")] == []
-    assert run.reported() == []
+    assert set(run.reported()) <= {"dropped"}
 
+    causes = [(run.reach.affected(cause, at_input=False), cause) for cause in run.causes()]
+    assert repaired(run, causes) == rows(run.recompute(EVERYTHING).results)
+
+
+def repaired(run, causes):
+    """Return the results after each affected range was replaced, as far as its recomputation covers it."""
     content = rows(event for event in run.results if EVERYTHING.has(None, event.time))
-    for cause in run.causes():
-        affected = run.reach.affected(cause, at_input=False)
+    for affected, cause in causes:
         wanted = affected._replace(until_ns=min(affected.until_ns, EVERYTHING.until_ns))
         recomputed = run.recompute(wanted, cause.until_ns)
         content = Counter({row: n for row, n in content.items() if not recomputed.covered.has(*row[:2])})
         content += rows(recomputed.results)
-    assert content == rows(run.recompute(EVERYTHING).results)
+    return content
+
+
+@pytest.mark.seeds(range(2))
+@pytest.mark.parametrize("kind", KINDS)
+def test_every_result_that_a_correction_changes_is_in_its_reach(start, kind, seed):
+    dice = Random(seed)
+    run = start(KINDS[kind])
+    begin(run)
+    causes = []
+    for second, value, options in readings(dice):
+        run.send(second, value, **options)
+        if dice.random() < 0.06:
+            route = dice.choice(list(run.stored))
+            old = run.stored[route][-dice.randint(1, min(8, len(run.stored[route])))]
+            run.revise(old, dice.choice((None, (old.value or 0) * 1.05 + 1)))
+            if keys := run.reach.keys_of(route, Keys("key", key_text(old))):
+                cause = Range(keys, old.time, old.time)
+                causes.append((run.reach.affected(cause), cause))
+    end(run)
+    causes += [(run.reach.affected(cause, at_input=False), cause) for cause in run.causes()]
+    assert repaired(run, causes) == rows(run.recompute(EVERYTHING).results)
 
 
 def test_the_repair_of_one_window_reads_only_that_window(start):
@@ -392,13 +461,9 @@ def test_the_live_table_applies_a_replacement_and_a_withdrawal(start, kind):
     price = run.send(10, 7.0, route=RIGHT)
     run.send(15)
     assert run.reach.keys_of(RIGHT, ALL_KEYS) is None
-    same = {"time": price.time, "key": "k", "_replaces": price}
-    for second, revise in (
-        (21, lambda graph: graph.publish(RIGHT, 8.0, **same)),
-        (41, lambda graph: publish_withdrawal(graph, RIGHT, **same)),
-    ):
+    for second, value in ((21, 8.0), (41, None)):
         used_ns = run.stored[LEFT][-1].time
-        correct_table(run.graph, RIGHT, [run.write(RIGHT, "a", revise)])
+        run.revise(run.stored[RIGHT][-1], value)
         assert set(run.causes()) == {Range(Keys("key", "k"), price.time, used_ns)}
         run.send(second)
     run.send(100)
@@ -450,3 +515,68 @@ def test_a_repair_calls_no_function_of_another_output(start):
     run = start(build)
     run.send(1)
     assert (len(run.recompute(EVERYTHING).results), calls) == (1, [1.0])
+
+
+def test_an_actor_with_side_effects_neither_starts_nor_marks_another_output(start):
+    starts = []
+
+    class Pump(Actor):
+        in_ = In(float)
+        out = Out(float)
+
+        def start(self, _) -> None:
+            starts.append(self)
+
+        def run(self, tick: Tick) -> None:
+            tick.done(out=tick[self.in_])
+
+    def build(graph):
+        KINDS["tumbling"](graph)
+        net = Network(graph, "line")
+        net.add("pump", Pump)
+        net.start()
+        graph.connect(OUT, net.route("pump.in"))
+        graph.connect(net.route("pump.out"), OTHER)
+
+    run = start(build)
+    run.send(1)
+    assert (len(run.recompute(EVERYTHING).results), len(starts)) == (1, 1)
+    behind = Reach(run.graph, [LEFT], OTHER, has_side_effects=True)
+    cause = Range(Keys("key", "k"), T0, T0)
+    assert (behind.outcome, behind.affected(cause)) == ("marked", run.reach.affected(cause))
+
+
+def test_an_item_behind_an_early_session_is_an_invalidation(start):
+    run = start(KINDS["session"])
+    run.send(0, published=0)
+    run.report(Report().clock(T0 + 60 * SECOND, None))
+    assert ["STATE_EARLY" in event.taints for event in run.results] == [True]
+    run.send(5, published=70)
+    assert run.causes() == [Range(Keys("key", "k"), T0 + 5 * SECOND, T0 + 5 * SECOND)]
+
+
+def test_a_new_origin_does_not_repeat_a_window_of_a_forgotten_key(start):
+    run = start(KINDS["tumbling"])
+    for number in range(4200):
+        run.send(number * 20, key=str(number))
+    count = len(run.results)
+    run.send(1, key="0", writer="new")
+    run.send(4199 * 20, key="0", writer="new")
+    assert (len(run.results), len(run.causes())) == (count, 1)
+
+
+def test_invalidations_are_bounded_and_undone_with_their_step(start):
+    run = start(KINDS["tumbling"])
+    savepoints = Savepoints(run.graph, hooks_of(run.graph), (), ())
+    run.send(10_000)
+    for second in range(5000):
+        run.send(second)
+    hooks_of(run.graph).has_pending_payload = True
+    savepoints.attempt(lambda: run.send(9000))
+    savepoints.roll_back()
+    causes = run.causes()
+    assert len(causes) < 4096
+    assert (min(own.since_ns for own in causes), max(own.until_ns for own in causes)) == (
+        T0,
+        T0 + 4999 * SECOND,
+    )

@@ -161,9 +161,9 @@ impl Watermarks {
         }
     }
 
-    /// Whether it has so many keys with nothing due that it forgets some.
+    /// Whether it has so many keys with nothing due that it may have forgotten some.
     pub(super) fn may_have_forgotten(&self) -> bool {
-        self.keys.len() >= self.waiting.len() + RESTING_MIN
+        self.keys.len() >= self.waiting.len() + RESTING_MIN / 2
     }
 
     /// Forget the oldest keys with nothing due, as far as there are more than `most`, but not `kept`.
@@ -182,6 +182,10 @@ impl Watermarks {
     /// Forget a key with nothing due. If windows of it have ended before their time, further items would open them again.
     /// So that range becomes a gap.
     fn forget_resting(&mut self, key: &Key, out: &mut Out) {
+        if self.signal.has_repairs() {
+            // The minimum of all origins stands for its floor from now on.
+            (0..self.clock.ports).for_each(|port| self.use_input(port));
+        }
         let ended = self.keys.get(key).and_then(|entry| entry.state.given_up);
         let watermark = self.of_key(key);
         if let Some(ended) =

@@ -111,7 +111,7 @@ class _Steps:
         self._inputs = inputs
         self._has_side_effects = has_side_effects
         hooks = hooks_of(graph)
-        self._initial = () if hooks is None else hooks.initial
+        self._initial = {} if hooks is None else hooks.initial
         self._path: list[Route[Any]] = []
         self.known: dict[tuple[str, int], Step] = {}
         self.is_closed = False
