@@ -15,7 +15,9 @@ from benchmarks.workloads.chart import chart
 def test_a_workload_gives_measurements_that_can_be_drawn(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if name in ("modbus", "mqtt") and not (shutil.which("initdb") and shutil.which("mosquitto")):
+    if name in ("modbus", "mqtt", "late-event") and not (
+        shutil.which("initdb") and shutil.which("mosquitto")
+    ):
         pytest.skip("it needs PostgreSQL and mosquitto: see tools/install_peers.sh")
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))
     comparisons = WORKLOADS[name](quick=True)

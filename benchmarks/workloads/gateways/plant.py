@@ -47,12 +47,15 @@ class Plant:
 
     async def wait_for_rows(self) -> None:
         """Wait until the database has all readings so far."""
-        readings = self._readings
+        await self.wait_for_answer("SELECT count(*) FROM readings", self._readings)
+
+    async def wait_for_answer(self, query: str, least: float) -> None:
+        """Wait until a query returns at least a number."""
         while True:
             with contextlib.suppress(self._peers.asyncpg.UndefinedTableError):
-                if await self._database.fetchval("SELECT count(*) FROM readings") >= readings:
+                if (await self._database.fetchval(query) or 0) >= least:
                     return
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(0.05)
 
     async def start_modbus(self) -> int:
         self._modbus = await asyncio.start_server(self._serve_registers, "127.0.0.1", 0)
