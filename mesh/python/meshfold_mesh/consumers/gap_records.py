@@ -15,11 +15,12 @@ from typing import Final, Literal
 import msgspec
 from msgspec import structs
 
+from meshfold_mesh.consumers.corrections.ranges import ALL_KEYS, Keys, Range
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.protocol.gaps import DENIED, ROWS_MAX, GapRow, TaskGaps
 from meshfold_native import Gap
 
-__all__ = ("LATE", "Finding", "GapRecords", "GapRecordsOfLevel3")
+__all__ = ("LATE", "Finding", "GapRecords", "GapRecordsOfLevel3", "Uncorrected")
 
 #: Beyond so many records, the older half is merged.
 RECORDS_MAX: Final = ROWS_MAX
@@ -29,6 +30,11 @@ _KEPT: Final = "kept"
 #: A stage finds these gaps when it gets the events, too late for their results.
 LATE: Final = ("late", "late_version")
 
+#: Only the task knows of these gaps.
+_UNSTORED: Final = ("offline", "behind", "retired", "lost", "repeat")
+
+#: Why a result stays wrong: its input is gone, its period is closed, or an earlier version has computed it.
+type Uncorrected = Literal["kept", "closed", "redeployed"]
 #: `stored`: the task has read the events, but too late for their results. `missing`: it has not got them.
 #: `repeated`: a rewind, here or upstream, has found the gap in events that the task had already read.
 Finding = Literal["stored", "missing", "repeated"]
@@ -307,14 +313,31 @@ class GapRecords(msgspec.Struct, array_like=True):
                 own.cause = "predecessor"
                 own.state = "open"
 
-    def add_kept(self, route: str, device: str, times_ns: tuple[int, int], now_ns: int) -> None:
-        """Record a window on an output that a rewind could not correct."""
-        new = _Record(_KEPT, route, device, max(0, times_ns[0]), max(0, times_ns[1]), now_ns)
-        name = f"{_KEPT} {route} {device}".encode()
-        if (known := self.records.pop(name, None)) is not None:
+    def add_kept(
+        self, route: str, device: str, times_ns: tuple[int, int], now_ns: int, cause: Uncorrected = _KEPT
+    ) -> None:
+        """Record a window on an output that was not corrected. A rewind does that, unless input is gone."""
+        new = _Record(cause, route, device, max(0, times_ns[0]), max(0, times_ns[1]), now_ns)
+        if cause != _KEPT:
+            new.state = "filled"
+            new.marked_ns = now_ns
+        name = f"{cause} {route} {device}".encode()
+        if (known := self.records.pop(name, None)) is not None and known.state != "accepted":
             new.include(known)
         self.records[name] = new
         self._merge()
+
+    def doubtful(self) -> list[Range]:
+        """Return the input that is missing, although the store may show no gap for it."""
+        return [
+            Range(
+                Keys("device", own.device) if own.device and not own.is_of_node else ALL_KEYS,
+                own.since_ns,
+                own.until_ns,
+            )
+            for own in self.records.values()
+            if own.cause in _UNSTORED and own.state != "filled"
+        ]
 
     def accept(self, is_selected: Callable[[str], bool]) -> bool:
         """Stop reporting the gaps on some routes. Return whether there were any."""

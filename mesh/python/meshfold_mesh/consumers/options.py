@@ -33,6 +33,8 @@ class ConsumerOptions:
     lease_s: float
     state_bytes: int
     key_version: int = 1
+    #: how long after their time the results of a pipeline may be corrected; None is until they expire
+    closed_after_ns: int | None = None
 
     @classmethod
     def of(

@@ -39,6 +39,8 @@ COUNTERS: Final = (
     "skipped",
     "invalid",
     "reordered",
+    "repairs",
+    "corrected",
     SKIPPED_CORRECTIONS,
 )
 

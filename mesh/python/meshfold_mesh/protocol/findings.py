@@ -47,6 +47,8 @@ BACKLOG_S_MAX: Final = 10
 #: A queue inside a node has a backlog if it holds more events than this, and more than arrive in one second.
 WAITING_MAX: Final = 10
 #: An outage of less than eight days makes no event late, so the advice is only about order.
+#: Results that wait this long for their correction are reported.
+REPAIR_WAIT_S: Final = 3600
 DAY_MS: Final = 86_400_000
 #: For each kind in `Report.expires_ms`: its display name, how many days before expiry it should have been
 #: renewed, and the advice.
@@ -316,6 +318,14 @@ def _of_consumers(reports: Mapping[str, Report]) -> Iterator[Problem]:
             yield gap_problem(node_gaps[0][0], consumer, [gaps for _, gaps in node_gaps], failover=not owner)
         if stale := [(name, row) for name, row in rows if "stale_since_s" in row.gauges]:
             yield _stale_problem(stale[0][0], [row for _, row in stale], owner)
+        if overdue := [
+            name for name, row in rows if row.gauges.get("repair_wait_seconds", 0) >= REPAIR_WAIT_S
+        ]:
+            text = f"{overdue[0]}: results of {consumer} have waited for their correction for over an hour"
+            fix = (
+                "see its log. If it is overloaded, add partitions, or store an intermediate result in a route"
+            )
+            yield Problem(ProblemKind.TASKS, overdue[0], f"{consumer} repairs", text, fix, "warning")
 
 
 def _stale_problem(node: str, tasks: Sequence[TaskRow], owner: str) -> Problem:

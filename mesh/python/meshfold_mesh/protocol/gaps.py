@@ -40,7 +40,9 @@ _CAUSES: Final = {
     "offline": "a producer was silent for longer than results wait",
     "behind": "the event times of a producer stayed behind for longer than results wait",
     "retired": "a producer was retired, and may have had events left to send",
-    "kept": "a rewind could not correct results, because some of their input has expired",
+    "kept": "results could not be corrected, because some of their input has expired or is lost",
+    "closed": "input came late or was corrected in a closed period",
+    "redeployed": "input came late or was corrected for results of an earlier version, or before a seek",
     "predecessor": "events came late for results of the node that it has replaced, which no rewind corrects",
     "rebuild": "a state was rebuilt without some of its input",
 }

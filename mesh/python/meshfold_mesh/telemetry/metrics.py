@@ -329,6 +329,8 @@ def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
             "Dead letters, waiting events, jobs and workers of the tasks that run on this node,"
             " and 1 if a dead-letter store is full, or has only events that were redriven too late."
             " `stale_since_s` is the event time of the earliest correction that was skipped by default."
+            " `repairs_pending` counts the ranges of results that wait for their correction,"
+            " and `repair_wait_seconds` is the age of the oldest."
         ),
         by="type",
     )

@@ -10,6 +10,7 @@ its own.
 
 import asyncio
 import json
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -25,7 +26,7 @@ from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.keyless import DEVICE_FIRST, Keyless, KeyParts, key_parts
 from meshfold_mesh.protocol.partition import Partition
-from meshfold_native import expression_keys, hash_slot, plain_scalar, split_by_key
+from meshfold_native import correction_indices, expression_keys, hash_slot, plain_scalar, split_by_key
 
 __all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_function")
 
@@ -64,6 +65,8 @@ class KeyedEvents(NamedTuple):
     errors: Mapping[int, str] = {}
     keyless: Keyless = "first"
     parts: KeyParts = DEVICE_FIRST
+    #: whether all partitions get a correction, because the value that it replaces may have another key
+    shares_corrections: bool = False
 
     def split(self, partitions: int) -> tuple[list[list[Event[Any]]], list[Event[Any]]]:
         """Return the events of each partition, and those whose partition is not known."""
@@ -72,6 +75,10 @@ class KeyedEvents(NamedTuple):
         *shares, keyless = split_by_key(
             self.events, partitions, kind, form, self.keys, self.parts, self.rule == _HASH_SLOT
         )
+        if self.shares_corrections and (indices := correction_indices(self.events)):
+            shares = [[event for event in share if not event.is_correction] for share in shares]
+            others = (event for event in keyless if not event.is_correction)
+            keyless = sorted([*others, *(self.events[at] for at in indices)], key=attrgetter("seq"))
         if keyless and self.rule in _WITHOUT_BY and self.keyless != "reject":
             for number in range(partitions if self.keyless == "broadcast" else 1):
                 shares[number] = sorted([*shares[number], *keyless], key=attrgetter("seq"))
@@ -196,6 +203,7 @@ class Partitioner:
             keys if is_function(rule) else None,
             keyless=self._keyless_of(route),
             parts=self._parts_of(route),
+            shares_corrections=self.reads_progress and rule not in _WITHOUT_BY,
         )
 
     async def keyed(self, events: list[Event[Any]]) -> KeyedEvents:
@@ -216,7 +224,26 @@ class Partitioner:
             keys += await asyncio.to_thread(_call, function, events[len(keys) :], errors)
         elif now() >= end:
             await asyncio.sleep(0)
-        return KeyedEvents(events, self.rule(route), keys, errors)
+        return self.with_keys(events, keys)._replace(errors=errors)
+
+    async def events_of(self, number: int, events: Sequence[Event[Any]]) -> list[Event[Any]]:
+        """Return those of an input's events that a partition gets."""
+        by_route = defaultdict[Route[Any], list[Event[Any]]](list)
+        for event in events:
+            by_route[event.route].append(event)
+        own: list[Event[Any]] = []
+        for route, alike in by_route.items():
+            if self.rule(route) == SIDE_INPUT:
+                own += alike
+            elif self.is_shared(route):
+                own += (
+                    (await self.keyed(alike))
+                    ._replace(shares_corrections=False)
+                    .split(self.partitions)[0][number]
+                )
+            elif hash_slot(route.addr.owner) % self.partitions == number:
+                own += alike
+        return own
 
     def partition_of(self, event: Event[Any]) -> int | str | None:
         """Return the partition of an event, or the reason why it is unknown.

@@ -16,6 +16,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
+from meshfold_mesh.consumers.corrections.repairs import Repairs
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
@@ -162,7 +163,8 @@ class GraphDefinition(TaskDefinition):
             head.probe = None
             if self.name.task in ("0", "main"):
                 head.counters["states_dropped"] = head.counters.get("states_dropped", 0) + 1
-            return head.parts | SavedOffset.parts_of(head.first_offset if head.has_offset else None)
+            parts = head.parts | Repairs.inherited(offset.previous)
+            return parts | SavedOffset.parts_of(head.first_offset if head.has_offset else None)
         return head.parts
 
     async def end_outputs(
@@ -314,10 +316,12 @@ class GraphDefinition(TaskDefinition):
                 shares=producer_shares(context, spec.name, checkpoints),
                 repeats=ResultRepeats.of(context, spec, checkpoints, supersedes=head.is_recomputing),
                 name_of=context.log.name_of,
+                has_predecessors=checkpoints.is_local and context.me.predecessors is not None,
                 is_shreddable=context.log.is_shreddable,
             )
         )
         context.me.apply_format_level(graph.graph)
+        graph.start_repairs()
         recorder = context.diagnostics.recorder
         graph.dead.on_event = partial(recorder.dead_letter, spec.name.consumer)
         async with (

@@ -337,6 +337,7 @@ def pipeline_spec(
         backfills=wiring.has_stateful_stages and not (wiring.has_actors or wiring.remote_ports),
         reads_progress=wiring.reads_progress,
         reported_outputs=wiring.reported_outputs,
+        closed_after_ns=options.closed_after_ns,
     )
 
 
@@ -360,7 +361,7 @@ class OperatorsTask(Task):
         self._kept = {name: context.saved[name] for name in context.saved if name.startswith(_KEPT)}
         self._graph = context.graph
         self._counters = context.counters
-        self._wiring = wiring
+        self._wiring = self.wiring = wiring
         self._routes = dict.fromkeys((*wiring.routes, *wiring.outputs))
         self._failures = 0
         self._late = 0
@@ -371,6 +372,7 @@ class OperatorsTask(Task):
         self._initial = InitialEvents(self._graph, hooks.initial, context.saved)
         self._failed_ticks = FailedTicks(context, hooks)
         self.has_workers = actors.has_workers
+        self.has_side_effects = actors.has_side_effects
         #: by their numbers. The queue of a connection does nothing by itself
         self._operator_outputs = {
             info.id: [] if info.sink is None else [info.sink]

@@ -79,6 +79,12 @@ class PublishedResults:
         }
         return ResultFilter(since_ns, self._head.incarnation, self._head.numbers, os.urandom(8))
 
+    def renumbered(self, corrections: list[OutputBatch]) -> list[OutputBatch]:
+        """Return the results of a repair, none of which repeats a stored one."""
+        if self._filter is None or not corrections:
+            return corrections
+        return self._filter.apply(corrections, [set() for _ in corrections])
+
     def select(self, outputs: list[OutputBatch], graph: Graph, now_ns: int) -> list[OutputBatch]:
         """Return the results to publish, with their taints."""
         continued = self._continued_by_key

@@ -292,5 +292,7 @@ class TaskSpec:
     #: whether it takes the progress reports of its inputs, and the outputs on which it writes its own
     reads_progress: bool = False
     reported_outputs: tuple[Route[Any], ...] = ()
+    #: see `ConsumerOptions`
+    closed_after_ns: int | None = None
     #: where it begins without a checkpoint; None is the first stored event
     start: ReadOptions | None = None

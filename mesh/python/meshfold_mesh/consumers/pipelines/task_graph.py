@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from meshfold_core.graph import Graph
@@ -10,17 +10,21 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.ports.clock import Clock
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.checkpoints.stored_parts import StoredParts
 from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, LAST_NS, Keys, Range, key_text
+from meshfold_mesh.consumers.corrections.repairs import Repairs
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.gaps.gap_recorder import GapRecorder
 from meshfold_mesh.consumers.pipelines.gaps.rebuild_gaps import RebuildGaps
+from meshfold_mesh.consumers.pipelines.operators_task import OperatorsTask
 from meshfold_mesh.consumers.pipelines.published_results import PublishedResults
 from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.replay import Replay
@@ -34,6 +38,8 @@ from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.delivery.input_time import input_time_of
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_native import (
+    batch_times,
+    correct_table,
     event_gap,
     format_level_of,
     push_progress,
@@ -45,6 +51,8 @@ __all__ = ("TaskGraph",)
 
 #: The counters that a replay must not increase again.
 _COUNTED_ONCE: Final = ("late", "invalid", "missed", "recovered")
+#: How long progress reports wait for the repair of a provisional result.
+REPORTS_HELD_NS: Final = 30 * 10**9
 
 
 class TaskGraph:
@@ -52,6 +60,7 @@ class TaskGraph:
 
     :param problems: the problems of its node
     :param name_of: see `Directory.name_of`
+    :param has_predecessors: whether a node that this one has replaced may have published its results
     """
 
     def __init__(
@@ -65,6 +74,7 @@ class TaskGraph:
         shares: ProducerShares | None = None,
         repeats: ResultRepeats | None = None,
         name_of: Callable[[bytes], str] = bytes.hex,
+        has_predecessors: bool = False,
         is_shreddable: Callable[[Route[Any]], bool] = lambda route: False,
     ) -> None:
         saved = checkpoints.state.parts if has_run(checkpoints.state.parts) else StoredParts()
@@ -142,6 +152,11 @@ class TaskGraph:
             self._numbers.restore(head.numbers)
             self.outputs.attach(graph)
 
+        self._wall_ns: Callable[[], int] = lambda: clock.now()[0]
+        self.repairs: Final = Repairs(graph, saved, self.counters, self._wall_ns)
+        self._has_predecessors = has_predecessors and not saved
+        #: when the input was stored that the last checkpoint had
+        self._captured_ns = head.stored_ns
         self.recorder: Final = GapRecorder(
             spec=spec,
             graph=graph,
@@ -152,6 +167,7 @@ class TaskGraph:
             rewind=rewind,
             backfill=self.replay.backfill,
             name_of=name_of,
+            repairs=self.repairs,
             now_ns=lambda: clock.now()[0],
         )
         self.rebuild: Final = RebuildGaps(
@@ -164,6 +180,50 @@ class TaskGraph:
             backfill=self.replay.backfill,
             now_ns=lambda: clock.now()[0],
         )
+
+    def start_repairs(self) -> None:
+        """Correct the results from now on, if the format level permits it. Idempotent."""
+        repairs = self.repairs
+        task = self.task
+        if repairs.has_started or format_level_of(self.graph) < CORRECTIONS_LEVEL:
+            return
+        if not isinstance(task, OperatorsTask):
+            return
+        now_ns = self._wall_ns()
+        past = repairs.past
+        newest_ns = now_ns if self._has_predecessors else max(self.head.marks.newest.values(), default=None)
+        next_ns = FIRST_NS if newest_ns is None else min(newest_ns, now_ns) + 1
+        if past.producer != self._checkpoints.producer:
+            # They were promised to be final, or another producer has published them.
+            past.closed_ns = max(past.closed_ns, next_ns)
+            if newest_ns is not None:
+                past.record_time(0, 0)
+        elif past.version != self.spec.version:
+            past.kept_ns = max(past.kept_ns, next_ns)
+        start = self.spec.start
+        if repairs.is_new and start is not None and start.position.event_time_ns is not None:
+            past.start_ns = min(start.position.event_time_ns, now_ns if newest_ns is not None else LAST_NS)
+        past.producer = self._checkpoints.producer
+        past.version = self.spec.version
+        repairs.closed_after_ns = self.spec.closed_after_ns
+        repairs.is_rebuilding = self.replay.is_silent
+        repairs.start(task.wiring, has_side_effects=task.has_side_effects)
+
+    def take_revisions(self, route: Route[Any], events: Sequence[Event[Any]]) -> None:
+        """Invalidate the results of an input's revisions, in a step."""
+        correct_table(self.graph, route, events)
+        if route in self.spec.table_inputs:
+            # The lookups know which events have used these versions.
+            return
+        causes = [(Range(Keys("key", key_text(own)), own.time, own.time), own.producer) for own in events]
+        self.repairs.invalidate(route, causes)
+        replaced = self.dead.find([own.replaces for own in events if own.replaces]) if self.dead else ()
+        for letter in replaced:
+            if (event := self.dead.event_of(letter)) is not None:
+                self.push_gap(event, is_filled=True)
+        self.dead.remove(replaced, "read_again")
+        for event in () if self.repairs.covers_all else events:
+            self.push_gap(event, cause="late")
 
     def has_results_since(self, time_ns: int) -> bool:
         """Return whether each output whose state this run rebuilds has reached an event time."""
@@ -206,10 +266,10 @@ class TaskGraph:
         if self.spec.inputs:
             set_storage_time(self.graph, stored_ns)
 
-    def push_gap(self, event: Event[Any], *, is_filled: bool = False) -> None:
-        """Tell the stages that an event is a dead letter, or no longer one."""
+    def push_gap(self, event: Event[Any], *, cause: str = "dead_letter", is_filled: bool = False) -> None:
+        """Tell the stages that they lack an event, or no longer do."""
         if self.spec.reads_progress and not event.provisional:
-            content = event_gap(event, "dead_letter", is_filled)
+            content = event_gap(event, cause, is_filled)
             push_progress(
                 self.graph, self._inputs.given(event.route), content, event.producer, event.route.tag
             )
@@ -218,20 +278,43 @@ class TaskGraph:
     def report_s(self) -> float:
         """The seconds after which a checkpoint should release a progress report, or infinity."""
         progress = self.task.progress
-        return math.inf if progress is None or self.replay.is_silent else progress.checkpoint_s
+        is_held = self.replay.is_silent or self._awaits_repair
+        return math.inf if progress is None or is_held else progress.checkpoint_s
+
+    @property
+    def _awaits_repair(self) -> bool:
+        """Whether readers must not hear of its progress yet, because a result is provisional until then."""
+        since_ns = self.repairs.waiting_since_ns("awaited") if self.repairs.invalid else None
+        return since_ns is not None and self._wall_ns() - since_ns < REPORTS_HELD_NS
+
+    def _results(self, *, is_prompt: bool) -> list[OutputBatch]:
+        """Take the live results, and then the corrections."""
+        repairs = self.repairs
+        self.start_repairs()
+        repairs.collect()
+        live = self.outputs.take()
+        if repairs.has_started:
+            for output in live:
+                repairs.past.record_time(batch_times(output.meta)[2], self._captured_ns)
+            self._captured_ns = self.head.stored_ns
+        live = self.results.select(live, self.graph, self._clock.now()[0])
+        live = [repairs.hold_back(output, is_prompt=is_prompt) for output in live]
+        corrections = repairs.publish(self.outputs.room_bytes, self.outputs.take)
+        return [*live, *self.results.renumbered(corrections)]
 
     def capture(
-        self, parts: SavedParts, offset: ReaderOffset | None, *, whole: bool
+        self, parts: SavedParts, offset: ReaderOffset | None, *, whole: bool, is_prompt: bool
     ) -> tuple[SavedParts, list[OutputBatch]]:
         """Return the state, and take the outputs that belong to it.
 
         :param parts: what `Task.save` has just returned
         :param whole: add no increments to them
+        :param is_prompt: whether a repair can follow at once
         :raises TooLarge: if there were too many outputs
         """
         head = self.head
         repeats = self.results.repeats
-        outputs = self.results.select(self.outputs.take(), self.graph, self._clock.now()[0])
+        outputs = self._results(is_prompt=is_prompt)
         if outputs:
             self.counters["published"] += sum(output.count for output in outputs)
         gaps = self.rebuild.reports_before(outputs, self.results.kept.backfilled_until_ns)
@@ -241,9 +324,9 @@ class TaskGraph:
                 progress.plan_reset()
             if offset is not None:
                 progress.record_inputs(offset.first_keys.keys())
-            with_reports = progress.around(outputs)
+            with_reports = outputs if self._awaits_repair else progress.around(outputs)
             outputs = outputs if self.replay.is_silent else with_reports
-        outputs = [*gaps, *outputs]
+        outputs = [*gaps, *self.recorder.take_reports(), *outputs]
         if repeats is not None:
             outputs = [*repeats.take_reports(), *outputs]
         outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])

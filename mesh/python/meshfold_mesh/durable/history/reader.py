@@ -45,6 +45,7 @@ class HistoryReader:
     :param cursor: where to continue. It advances as events are read
     :param limit: the size of the page, or None to read to the end
     :param replaced: whether to return all versions, and not only the current ones
+    :param select: returns the wanted events of a batch. It takes the place of the condition on the device
     """
 
     def __init__(
@@ -55,7 +56,9 @@ class HistoryReader:
         limit: int | None = None,
         *,
         replaced: bool = False,
+        select: Callable[[Batch, _Events], _Events] | None = None,
     ) -> None:
+        self._select_events = select
         self._replaced = replaced
         #: With `replaced`, these are the corrections that it has read so far.
         self.versions = CurrentVersions()
@@ -193,7 +196,9 @@ class HistoryReader:
     def _decode(self, batch: Batch, indices: list[int]) -> tuple[_Events, _Events, _Events]:
         """Return the selected events with a usable value, the others, and the final ones among the first."""
         events, unusable = self._scanner.decode(batch, indices)
-        if (device := self._selection.device) is not None:
+        if self._select_events is not None:
+            events, unusable = self._select_events(batch, events), self._select_events(batch, unusable)
+        elif (device := self._selection.device) is not None:
             events, unusable = (
                 [event for event in some if event.device == device] for some in (events, unusable)
             )

@@ -57,6 +57,8 @@ class Scanner:
         self.refusal: MeshfoldError | None = None
         #: the time of storing from which this node may read the route
         self.since_ns = 0
+        #: the `device` of `index`, for a query that also selects the devices below it
+        self.device: str | None = None
 
     async def run[T](self, query: Callable[[], Awaitable[T]]) -> T:
         """Run a query, which may call the other methods. It is run again if the broker loses data meanwhile.
@@ -89,6 +91,7 @@ class Scanner:
         :param device: if it names one match of a route with placeholders, only that match is read
         """
         route = self.route
+        device = device or self.device
         states = await self.log.layouts(route)
         if device is not None and route.placeholders:
             for address in map(Address.parse, states):

@@ -1,5 +1,6 @@
 """`GapRecorder`: adds the gaps that a graph has found to the `GapRecords` of its task."""
 
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -10,15 +11,29 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.base.producer_keys import ProducerKey, producer_key, producer_of
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords
+from meshfold_mesh.consumers.corrections.difference import Change
+from meshfold_mesh.consumers.corrections.ranges import key_text
+from meshfold_mesh.consumers.corrections.repairs import Repairs
+from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords, Uncorrected
 from meshfold_mesh.consumers.pipelines.analysis.lookback import assigns_times
+from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.gaps.combined_results import CombinedResults
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
+from meshfold_mesh.durable.history.stored_windows import span_of
 from meshfold_mesh.durable.reading.unread_events import CLOCK_SET_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
-from meshfold_native import Gap, accept_gaps, batch_events, first_partial, known_routes, split_key, take_gaps
+from meshfold_native import (
+    Gap,
+    Report,
+    accept_gaps,
+    batch_events,
+    first_partial,
+    known_routes,
+    split_key,
+    take_gaps,
+)
 
 __all__ = ("GapRecorder",)
 
@@ -44,6 +59,7 @@ class GapRecorder:
         rewind: Rewind | None,
         backfill: Rewind | None,
         name_of: Callable[[bytes], str],
+        repairs: Repairs,
         now_ns: Callable[[], int],
     ) -> None:
         self._spec = spec
@@ -52,6 +68,8 @@ class GapRecorder:
         self._records = records
         self._offset = offset
         self._name_of = name_of
+        self._repairs = repairs
+        self._reports: dict[Route[Any], Report] = {}
         self._now_ns = now_ns
         self._inputs = RouteFinder(spec.inputs)
         self._recomputes = rewind is not None and not rewind.is_silent
@@ -81,6 +99,9 @@ class GapRecorder:
         }
         for tag, producer, gap in gaps:
             name = producer_key(tag, producer)
+            if gap.is_filled and self._repairs.covers_all:
+                self._records.remove(name, gap.id, seen_since_ns=0)
+                continue
             if (
                 gap.is_filled
                 and gap.cause == "dead_letter"
@@ -104,6 +125,30 @@ class GapRecorder:
                 self.add(name, gap, routes.get(tag), is_stored=is_stored or self._lacks_taints(name, gap))
         self._add_marks(outputs)
         self._records.drop_harmless()
+
+    def add_uncorrected(self, cause: Uncorrected, output: Route[Any], changes: Sequence[Change]) -> None:
+        """Record the results that a repair has left wrong. Readers get a gap for each that is missing."""
+        spans: dict[str, tuple[int, int]] = {}
+        missing: dict[str | None, tuple[int, int]] = {}
+        for change in changes:
+            event = change.event
+            first_ns, last_ns = span_of(event)
+            known = spans.get(event.device or "", (first_ns, last_ns))
+            spans[event.device or ""] = min(known[0], first_ns), max(known[1], last_ns)
+            if change.stored is None and cause != "closed":
+                known = missing.get(key_text(event), (first_ns, last_ns))
+                missing[key_text(event)] = min(known[0], last_ns), max(known[1], last_ns)
+        for device, times_ns in spans.items():
+            self._records.add_kept(output.text, device, times_ns, self._now_ns(), cause)
+        for key, times_ns in missing.items():
+            gap = Gap("late", *times_ns, scope="key", key=key, id=zlib.crc32(repr((key, times_ns)).encode()))
+            self._reports.setdefault(output, Report()).gap(gap)
+
+    def take_reports(self) -> list[OutputBatch]:
+        """Return those gaps, as outputs."""
+        reports = [report_batch(route, report.encode()) for route, report in self._reports.items()]
+        self._reports.clear()
+        return reports
 
     def _routes(self, tags: set[bytes]) -> dict[bytes, Route[Any]]:
         """Return routes by tag. After a restart, only the offset knows the match of a silent device."""

@@ -17,7 +17,7 @@ from meshfold_mesh.durable.supersessions import KnownSupersessions, state_of
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.gaps import rewind_command
 from meshfold_mesh.protocol.supersessions import NEVER, Supersession
-from meshfold_native import clear_recomputed, limit_report
+from meshfold_native import clear_recomputed, correction_indices, limit_report
 
 __all__ = ("SupersededInputs",)
 
@@ -46,7 +46,8 @@ class SupersededInputs:
             items = [replace(item, events=[e for e in item.events if e.time < since_ns]) for item in items]
         selected: list[WorkItem] = []
         for item in items:
-            events = clear_recomputed(item.events) if self._graph.spec.kind == "pipeline" else None
+            is_rewound = self._graph.spec.kind == "pipeline" and not correction_indices(item.events, True)
+            events = clear_recomputed(item.events) if is_rewound else None
             if events is not None and record is None and route not in self._graph.spec.table_inputs:
                 events = [event for event in item.events if Taint.STATE_RECOMPUTED not in event.taints]
                 self.on_skipped(state_of(batch))

@@ -37,6 +37,7 @@ from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
 from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.pipelines.inputs.live_inputs import LiveInputs
+from meshfold_mesh.consumers.pipelines.inputs.revisions import Revisions
 from meshfold_mesh.consumers.pipelines.inputs.stored_tables import StoredTables
 from meshfold_mesh.consumers.pipelines.inputs.superseded_inputs import SupersededInputs
 from meshfold_mesh.consumers.pipelines.inputs.unread_inputs import UnreadInputs
@@ -101,7 +102,8 @@ class CurrentBatch:
     def plain_events(self) -> list[Event[Any]]:
         """The events that are left, if they are all valid. Otherwise nothing."""
         items = self.items
-        return items[0].events if items and len(items) == 1 and not items[0].unusable else []
+        is_plain = items and len(items) == 1 and not (items[0].unusable or items[0].action)
+        return items[0].events if items and is_plain else []
 
     @property
     def plain_report(self) -> Callable[[], None] | None:
@@ -121,6 +123,7 @@ class TaskInputs(ABC):
         inputs = graph.spec.inputs
         self.reader = reader
         self.superseded = SupersededInputs(graph, context.log.supersessions)
+        self.revisions = Revisions(context, graph, reader.offset)
         self.live = LiveInputs(graph.graph)
         #: Whether the last work item came from the live inputs.
         self._is_live = False
@@ -365,6 +368,11 @@ class TaskInputs(ABC):
         if self._tables.is_loading:
             await self._tables.load_next()
             return None
+        if self.revisions.unknown:
+            await self.revisions.collect()
+            return None
+        if self.revisions.has_backlog and self.caught_up:
+            self.revisions.end_backlog(None)
         is_released = self._unread.is_holding and self._upcoming is None and self.caught_up
         item = None if is_released else await self._next_item()
         if self._is_live or self._redriven is not None or not self._graph.spec.reads_progress:
@@ -395,7 +403,9 @@ class TaskInputs(ABC):
         ) is not None:
             description = dead.description_of(letter)
             self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
-            return self._redriven_item(letter, converted_item(event, description))
+            return self._revision_item(event) or self._redriven_item(
+                letter, converted_item(event, description)
+            )
         if dead.is_full:
             await asyncio.sleep(FULL_S)
             return None
@@ -422,6 +432,14 @@ class TaskInputs(ABC):
         ):
             self._graph.commands.expire_skip_rules(self._clock.physical.now()[0])
         return None
+
+    def _revision_item(self, event: Event[Any]) -> WorkItem | None:
+        """Return the work item of a redriven event, if that is a correction for a pipeline."""
+        if not event.is_correction or self._graph.spec.kind != "pipeline":
+            return None
+        return WorkItem(
+            [], action=partial(self._graph.take_revisions, self._routes.given(event.route), [event])
+        )
 
     def _may_read_ahead(self) -> bool:
         """Return whether the next batch has arrived, and may join the others."""
@@ -556,6 +574,9 @@ class TaskInputs(ABC):
         graph = self._graph
         route = self._routes.given(batch.route)
         items = self.superseded.events(batch, route, self._selected(current, decoded).items)
+        if graph.spec.kind == "pipeline":
+            self.revisions.end_backlog(batch.stored_ns)
+            items = [own for item in items for own in self.revisions.items(route, item)]
         events = 0
         usable = 0
         for item in items:
@@ -596,7 +617,7 @@ class TaskInputs(ABC):
     def done(self, count: int) -> None:
         """Record that `count` units of the last work item are done."""
         if (redriven := self._redriven) is not None:
-            if self._graph.task.late_events() > redriven.late_before:
+            if self._graph.task.late_events() > redriven.late_before and not self._graph.repairs.covers_all:
                 self._graph.task.add_dead_letter(redriven.event, redriven.description, TOO_LATE)
             self._graph.dead.remove([redriven.letter])
             if not self._graph.dead.find([redriven.event.id]):

@@ -21,6 +21,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.commit_interval import CommitInterval
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts
+from meshfold_mesh.consumers.corrections.repair_runner import RepairRunner
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.denied_input import DeniedInput
 from meshfold_mesh.consumers.packed import converted_item
@@ -102,6 +103,14 @@ class GraphRunner(TaskRunner):
         self._denied = DeniedInput(context, graph.spec.inputs, lambda: inputs.reader.unreadable)
         self._rewinder = Rewinder(context, graph, inputs, steps)
         self._rewinder.rebuild_lost_state()
+        self._repairs = RepairRunner(
+            context,
+            graph,
+            checkpoints,
+            steps.between_steps,
+            self._wake.set,
+            lambda: inputs.revisions.has_backlog,
+        )
         inputs.superseded.on_skipped = lambda state: self.request_report(state)
         self._committed_letters = len(graph.dead)
         self.totals = context.totals(graph.spec.name.task)
@@ -145,7 +154,7 @@ class GraphRunner(TaskRunner):
 
     def gauges(self) -> dict[str, int]:
         """See `TaskRunner.gauges`."""
-        return self.task.gauges()
+        return self.task.gauges() | self._repairs.gauges()
 
     def flow(self, node: str) -> list[FlowRow]:
         """See `TaskRunner.flow`."""
@@ -166,6 +175,7 @@ class GraphRunner(TaskRunner):
                 self._read_all(),
                 self._steps.run_actors(self._actors_changed),
                 self._pace.run(),
+                self._repairs.run(),
                 self._halt_workers_at_shutdown(),
                 self._finish_recomputing(),
                 *(
@@ -469,6 +479,7 @@ class GraphRunner(TaskRunner):
             was_probing = self.state.head.probe is not None
             if item is not None:
                 was_probing |= await steps.work_on(item, self.commit, max(1, self._room_events()))
+                self._repairs.has_news = True
             elif self.inputs.caught_up:
                 # No event is left that could have caused a crash, so probing can end.
                 steps.caught_up()
@@ -488,7 +499,7 @@ class GraphRunner(TaskRunner):
                 # The inputs can be read again, so saving this progress only shortens a recovery. If there are
                 # outputs or dead letters, `_commit_all` chooses an earlier time.
                 self._commit_in(self._pace.postpone())
-            elif item is not None or self.state.report_s == 0:
+            elif item is not None or self.state.report_s == 0 or self.state.repairs.invalid:
                 # The item itself need not be saved, but its results are released only by a checkpoint, and it
                 # may have set a timer. `_commit_all` schedules both.
                 self._wake.set()
@@ -498,6 +509,9 @@ class GraphRunner(TaskRunner):
         while True:
             async with self._steps.between_steps:
                 timer_s = self.state.advance()
+                check_s = self._repairs.check()
+            if (repair_s := self._repairs.due_s) < math.inf:
+                self._commit_in(repair_s)
             if timer_s is not None and self.task.uses_clock:
                 self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
             if self.task.is_paused() and self.state.outputs.are_pending:
@@ -522,7 +536,7 @@ class GraphRunner(TaskRunner):
                     return
                 await (asyncio.sleep(0) if hurries else self._wait_for_interval(began))
                 continue
-            waits = [max(0.001, wait_s) for wait_s in (timer_s, commit_s) if wait_s is not None]
+            waits = [max(0.001, wait_s) for wait_s in (timer_s, check_s, commit_s) if wait_s is not None]
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(waits, default=None)):
                     await self._wake.wait()
@@ -569,6 +583,7 @@ class GraphRunner(TaskRunner):
 
         # 4. Release the outputs.
         await self._send(outputs, self.state.producer_id)
+        self._repairs.released()
         if self.checkpoints.state.outputs:
             # Record that they are sent, so that no later run sends them again after they have expired.
             self._commit_in(QUIET_S_MIN)
@@ -588,7 +603,12 @@ class GraphRunner(TaskRunner):
         own = self.task.save(rewrite)
         if not self._steps.has_stopped:
             own = self._size_limit.enforce(own)
-        parts, outputs = self.state.capture(own, offset, whole=rewrite.begins)
+        parts, outputs = self.state.capture(
+            own, offset, whole=rewrite.begins, is_prompt=self._repairs.is_prompt
+        )
+        if not self._steps.has_stopped:
+            self._repairs.begin(offset)
+        parts |= self.state.repairs.parts
         size_bytes = saved.size_with(parts)
         self._size_limit.record_capture(own, size_bytes)
         self.state.outputs.leave_room(size_bytes)

@@ -12,6 +12,7 @@ from msgspec import structs
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.commands import input_counts, moved, skipped_events
+from meshfold_mesh.consumers.corrections.ranges import FIRST_NS
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns, window_ns
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
@@ -131,6 +132,7 @@ class Rewinder:
         rewind.include(state.replay.rewind)
         if not rewind.is_silent:
             state.head.recompute(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
+            state.repairs.past.reopen(FIRST_NS if rewind.since_ns is None else rewind.since_ns)
             has_predecessors = state.results.repeats is not None and self._context.me.predecessors is not None
             state.commands.gaps.recompute(rewind.since_ns or 0, has_predecessors=has_predecessors)
         if any(port.is_output for port in state.spec.remote_ports):
@@ -213,6 +215,8 @@ class Rewinder:
 
     def _seek_forward(self, command: ConsumerCommand) -> None:
         target = moved(self._passed, command)
+        past = self._state.repairs.past
+        past.kept_ns = max(past.kept_ns, command.time_ns or FIRST_NS)
         if (rewind := self._state.replay.rewind) is None:
             self._restart(target)
         elif command.time_ns is None:

@@ -1,0 +1,181 @@
+"""`CheckpointStore`: reads the input and the output of a task as of one of its checkpoints."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
+
+from meshfold_core.history.gap import Gap as HistoryGap
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.consumers.corrections.ranges import Range, joined_key, key_text
+from meshfold_mesh.consumers.corrections.repair import StoredEvents
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.skip_rules import uncovered
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable import ReaderOffset
+from meshfold_mesh.durable.earlier_runs import QUERY_S
+from meshfold_mesh.durable.history.cursor import Cursor
+from meshfold_mesh.durable.history.reader import HistoryReader
+from meshfold_mesh.durable.history.selection import Selection
+from meshfold_mesh.durable.position import CLOCK_SKEW_NS
+from meshfold_native import Gap, split_key
+
+__all__ = ("CheckpointStore",)
+
+#: The reasons for which the store lacks events that a task may have read. The others were reported to it.
+_LOSSES: Final = ("lost", "no_key", "schema")
+
+type _Select = Callable[[Batch, list[Event[Any]]], list[Event[Any]]]
+
+
+def _gap(cause: str, since_ns: int | None, until_ns: int | None, device: str | None, key: str | None) -> Gap:
+    scope = "key" if key is not None else "device" if device is not None else "all"
+    gap_id = hash((cause, since_ns, until_ns, device, key)) % 2**63
+    return Gap(cause, since_ns, until_ns, scope=scope, key=joined_key(device, key), id=gap_id)
+
+
+def _device(route: Route[Any], match: str) -> str | None:
+    return route.addr.device_of(Address.parse(match)) if route.placeholders else None
+
+
+def _gaps(route: Route[Any], gaps: Iterable[HistoryGap], cause: str | None = None) -> list[Gap]:
+    return [
+        _gap(
+            cause or gap.reason.removeprefix("input_"),
+            gap.since,
+            gap.until,
+            gap.device or _device(route, gap.route),
+            gap.key,
+        )
+        for gap in gaps
+    ]
+
+
+class CheckpointStore:
+    """A `Store`. Create it when the checkpoint is captured. Its methods raise the errors of `Node.history`.
+
+    :param until_ns: the time of the last result that is repaired. Nothing has expired before the task's first
+    """
+
+    def __init__(self, context: RunContext, state: TaskGraph, offset: ReaderOffset, until_ns: int) -> None:
+        self._until_ns = until_ns
+        self._context = context
+        self._state = state
+        self._offset = offset.copy()
+        self._incarnation = state.head.incarnation
+        self._numbers: Mapping[str, int] = dict(state.head.numbers)
+        #: The task has not read what was stored before this time, or has skipped something of it.
+        self._start_ns = max(offset.since_ns or 0, state.head.first_offset.stream_offset.time_ns)
+
+    async def _read(
+        self, route: Route[Any], selected: Range, select: _Select, *, replaced: bool = False
+    ) -> StoredEvents:
+        keys = selected.keys
+        scanner = self._context.durable.scanner(route, QUERY_S)
+        scanner.device = keys.device
+        device, key = split_key(keys.text) if keys.scope == "key" else (None, None)
+        selection = Selection(selected.since_ns, min(selected.until_ns + 1, 2**63 - 1), key, device)
+        events: list[Event[Any]] = []
+
+        async def take(more: list[Event[Any]], *_: object) -> None:
+            events.extend(more)
+
+        def select_keys(batch: Batch, decoded: list[Event[Any]]) -> list[Event[Any]]:
+            is_all = keys.scope == "all"
+            return select(batch, decoded if is_all else [own for own in decoded if keys.has(key_text(own))])
+
+        if (index := await scanner.run(scanner.index)) is None:
+            return StoredEvents([])
+        reader = HistoryReader(scanner, selection, Cursor(), replaced=replaced, select=select_keys)
+        gaps = await reader.run(take) or []
+        index = await scanner.run(scanner.index) or index
+        first_retained = {gap.route: gap.until for gap in gaps if gap.reason == "expired"}
+        expired: list[Gap] = []
+        for address, stored in index.states.items():
+            # An event is at most a little later than its storage, and usually not later than the next event.
+            next_ns = first_retained.get(Address.parse(address).short, 0)
+            until_ns = stored.expired_ns + CLOCK_SKEW_NS
+            until_ns = until_ns if next_ns is None else max(stored.expired_ns, min(until_ns, next_ns))
+            is_older = self._until_ns < self._state.repairs.past.oldest_ns(stored.expired_ns)
+            if stored.expired_ns and selected.since_ns <= until_ns and not is_older:
+                expired.append(_gap("lost", None, until_ns, _device(route, address), None))
+        return StoredEvents(
+            events,
+            _gaps(route, (gap for gap in gaps if gap.reason not in ("expired", *_LOSSES))),
+            _gaps(route, (gap for gap in gaps if gap.reason in _LOSSES), "lost"),
+            expired,
+        )
+
+    async def read_input(self, route: Route[Any], selected: Range) -> StoredEvents:
+        """See `Store.read_input`. Dead letters are gaps, because one may have crashed the process."""
+        state = self._state
+        outboxes = self._context.log.outboxes
+        own = {rows: rows.written for rows in outboxes.readable if route.addr.covers(rows.address)}
+        await poll_until(lambda: all(rows.is_local or rows.sent >= last for rows, last in own.items()))
+        start_ns = 0 if route in state.spec.table_inputs else self._start_ns
+        skipped: list[Event[Any]] = []
+        is_open = False
+
+        def select(batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
+            nonlocal is_open
+            if batch.stored_ns < start_ns:
+                skipped.extend(events)
+                return []
+            if unread := uncovered(self._offset, batch):
+                # A revision does not enter the live graph, and invalidates its range when it is read.
+                count = len(events)
+                events = [event for event in events if event.seq not in unread or event.is_revision]
+                is_open |= len(events) < count
+            return events
+
+        stored = await self._read(route, selected, select)
+        events = await self._of_partition(stored.events)
+        failed = {letter.id for letter in state.dead.find([own.id for own in events])} if state.dead else ()
+        gaps = [
+            _gap("dead_letter", e.time, e.time, e.device, e.key) for e in events if failed and e.id in failed
+        ]
+        last_skipped = {(event.device, event.key): event.time for event in sorted(skipped, key=_time)}
+        return StoredEvents(
+            [event for event in events if event.id not in failed] if failed else events,
+            [*stored.gaps, *gaps],
+            stored.losses,
+            [*stored.expired, *(_gap("lost", None, ns, *parts) for parts, ns in last_skipped.items())],
+            is_open or any(event.provisional for event in events),
+        )
+
+    async def _of_partition(self, events: list[Event[Any]]) -> list[Event[Any]]:
+        spec = self._state.spec
+        if (partitioner := spec.partitioner) is None:
+            return events
+        return await partitioner.events_of(int(spec.name.task), events)
+
+    def _is_published(self, route: Route[Any]) -> _Select:
+        producer = self._state.repairs.past.producer
+        last = self._numbers.get(route.address, 0)
+
+        def select(batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
+            if batch.producer != producer:
+                return []
+            return (
+                [own for own in events if own.seq <= last]
+                if batch.incarnation == self._incarnation
+                else events
+            )
+
+        return select
+
+    async def read_results(self, route: Route[Any], selected: Range) -> StoredEvents:
+        """See `Store.read_results`."""
+        return await self._read(route, selected, self._is_published(route))
+
+    async def read_withdrawals(self, route: Route[Any], selected: Range) -> list[Event[Any]]:
+        """See `Store.read_withdrawals`."""
+        versions = (await self._read(route, selected, self._is_published(route), replaced=True)).events
+        corrections = sorted((own for own in versions if own.replaces), key=lambda own: own.version)
+        return [own for own in {own.replaces: own for own in corrections}.values() if own.withdrawn]
+
+
+def _time(event: Event[Any]) -> int:
+    return event.time

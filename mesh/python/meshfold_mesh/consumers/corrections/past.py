@@ -1,0 +1,50 @@
+"""`Past`: which of a task's earlier results a repair may change. This module uses no network and no clock."""
+
+from typing import Final
+
+import msgspec
+
+from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, LAST_NS
+
+__all__ = ("Past",)
+
+#: The most steps of `Past.oldest`.
+STEPS_MAX: Final = 8
+
+
+class Past(msgspec.Struct, array_like=True):
+    """Times of results, in ns. Each is the first to which its rule does not apply."""
+
+    #: the program and the producer that the task had at its last checkpoint
+    version: bytes
+    producer: bytes
+    #: Earlier results are not the task's to publish, because they precede its `since`.
+    start_ns: int = FIRST_NS
+    #: Earlier results never change. Their differences are only reported.
+    closed_ns: int = FIRST_NS
+    #: Earlier results are of another version of the program, or of input that a seek has skipped. They are
+    #: only tainted.
+    kept_ns: int = FIRST_NS
+    #: Pairs of a time of storage, and the earliest event time among the input that it has read from then on.
+    oldest: list[tuple[int, int]] = []
+
+    def record_time(self, time_ns: int, stored_ns: int) -> None:
+        """Record the time of an event that was not stored before `stored_ns`."""
+        steps = self.oldest
+        if not steps:
+            steps.append((0, time_ns))
+        elif time_ns < steps[-1][1]:
+            steps.append((max(stored_ns, steps[-1][0]), time_ns))
+        if len(steps) > STEPS_MAX:
+            at = min(range(1, len(steps)), key=lambda at: steps[at][0] - steps[at - 1][0])
+            steps[at - 1 : at + 1] = [(steps[at - 1][0], steps[at][1])]
+
+    def oldest_ns(self, stored_ns: int = LAST_NS) -> int:
+        """Return the earliest event time among what was stored up to a time, as far as it has had results."""
+        return min((time_ns for since_ns, time_ns in self.oldest if since_ns <= stored_ns), default=0)
+
+    def reopen(self, since_ns: int) -> None:
+        """Record that a rewind computes the results from a time on with the present program."""
+        self.start_ns = min(self.start_ns, since_ns)
+        self.closed_ns = min(self.closed_ns, since_ns)
+        self.kept_ns = min(self.kept_ns, since_ns)

@@ -1,0 +1,163 @@
+"""`RepairRunner`: runs the repairs of a task beside its live graph, within a share of its time."""
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final
+
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.logs import get_logger
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.corrections.checkpoint_store import CheckpointStore
+from meshfold_mesh.consumers.corrections.difference import Change
+from meshfold_mesh.consumers.corrections.repair import Outcome, Plan, repair
+from meshfold_mesh.consumers.corrections.repairs import RETRIES_NS
+from meshfold_mesh.consumers.gap_records import Uncorrected
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.durable import ReaderOffset
+
+__all__ = ("RepairRunner",)
+
+_log = get_logger("meshfold.mesh")
+
+#: Repairs get at most this share of the time.
+SHARE: Final = 0.2
+#: Seconds between two checks of the ranges that are open, and before a repair that has failed is repeated.
+CHECK_S: Final = 1.0
+RETRY_S: Final = 5.0
+
+
+class RepairRunner:
+    """The repairs of one run.
+
+    :param between_steps: the lock under which the task may be changed
+    :param wake: has the runner of the task ask for `due_s`
+    :param has_backlog: see `Revisions.has_backlog`
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        state: TaskGraph,
+        checkpoints: Checkpoints,
+        between_steps: asyncio.Lock,
+        wake: Callable[[], object],
+        has_backlog: Callable[[], bool],
+    ) -> None:
+        self._context = context
+        self._state = state
+        self._repairs = state.repairs
+        self._checkpoints = checkpoints
+        self._between_steps = between_steps
+        self._wake = wake
+        self._has_backlog = has_backlog
+        self._now = context.scope.loop.time
+        #: the repair that the last capture has begun, and those whose checkpoint is stored
+        self._begun: tuple[Plan, CheckpointStore] | None = None
+        self._ready = asyncio.Queue[tuple[Plan, CheckpointStore]]()
+        #: by the clock of the event loop: no repair begins before that, and no check of the open ranges
+        self._free_s = 0.0
+        self._check_s = 0.0
+        #: whether the graph has had input since that check
+        self.has_news = True
+        self._error = ""
+
+    @property
+    def _is_replaying(self) -> bool:
+        return self._state.replay.is_active or self._has_backlog()
+
+    @property
+    def is_prompt(self) -> bool:
+        """Whether a repair could begin now, and would find the store."""
+        spec = self._state.spec
+        is_local = all(route.local for route in (*spec.inputs, *spec.reported_outputs))
+        is_online = is_local or self._context.log.policy_sync.hears_voters
+        return is_online and not (self._is_replaying or self._error)
+
+    def check(self) -> float | None:
+        """Find what is due, between steps. Return the seconds after which to call it again, if at all."""
+        repairs = self._repairs
+        self._state.start_repairs()
+        repairs.collect()
+        if not (self.has_news and repairs.invalid and repairs.has_open_ranges):
+            return None
+        if (wait_s := self._check_s - self._now()) > 0:
+            return wait_s
+        self.has_news = False
+        self._check_s = self._now() + CHECK_S
+        repairs.close_windows()
+        return None
+
+    @property
+    def due_s(self) -> float:
+        """The seconds after which a checkpoint is needed, or infinity."""
+        if not self._repairs.invalid or self._is_replaying:
+            return math.inf
+        due_s = self._repairs.due_s
+        return due_s if self._repairs.invalid.taken else max(due_s, self._free_s - self._now())
+
+    def begin(self, offset: ReaderOffset | None) -> None:
+        """Begin a repair if one is due, as of the checkpoint that is being captured."""
+        state = self._state
+        if offset is None or self.due_s > 0 or self._repairs.invalid.taken:
+            return
+        if not state.task.is_idle() or state.task.is_paused():
+            # Some results of the input so far are still to come.
+            self._free_s = self._now() + CHECK_S / 10
+        elif (plan := self._repairs.begin(state.commands.gaps.doubtful())) is not None:
+            self._begun = plan, CheckpointStore(self._context, state, offset, plan.results.until_ns)
+
+    def released(self) -> None:
+        """Record that the outputs of that checkpoint are on their way."""
+        if self._begun is not None:
+            self._ready.put_nowait(self._begun)
+            self._begun = None
+
+    async def run(self) -> None:
+        """Run each repair that has begun. This never returns."""
+        while True:
+            plan, store = await self._ready.get()
+            try:
+                await self._checkpoints.wait_until_stored()
+                began_s = self._now()
+                outcome = await repair(plan, store)
+            except MeshfoldError as error:
+                self._failed(error)
+            else:
+                self._error = ""
+                self._free_s = self._now() + (self._now() - began_s) * (1 / SHARE - 1)
+                async with self._between_steps:
+                    self._end(plan, outcome)
+            self._wake()
+
+    def _failed(self, error: MeshfoldError) -> None:
+        if error.what != self._error:
+            _log.warning("%s cannot correct its results yet: %s", self._state.spec.name.text, error.what)
+        self._error = error.what
+        self._repairs.give_up(int(RETRY_S * 10**9))
+
+    def _end(self, plan: Plan, outcome: Outcome) -> None:
+        state = self._state
+        is_last = not outcome.may_return or self._repairs.invalid.taken[0].attempts > len(RETRIES_NS)
+        for event, reason in outcome.failures:
+            state.task.add_dead_letter(event, event.route.schema.description, reason)
+            state.push_gap(event)
+        if plan.reach.outcome == "recomputed":
+            found: dict[Uncorrected, list[Change]] = {
+                "closed": outcome.closed,
+                "redeployed": outcome.kept,
+                "kept": outcome.unknown * is_last,
+            }
+            for cause, changes in found.items():
+                state.recorder.add_uncorrected(cause, plan.output, changes)
+        self._repairs.end(plan, outcome)
+
+    def gauges(self) -> dict[str, int]:
+        """Return its values for `status` and the metrics."""
+        if not self._repairs.has_started:
+            return {}
+        now_ns = self._context.me.clock.physical.now()[0]
+        pending = sum(own.state != "open" for own in self._repairs.invalid)
+        waited_s = max(0, now_ns - (self._repairs.waiting_since_ns() or now_ns)) // 10**9
+        return {"repairs_pending": pending, "repair_wait_seconds": waited_s}

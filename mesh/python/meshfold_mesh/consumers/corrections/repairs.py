@@ -1,0 +1,385 @@
+"""`Repairs`: what a pipeline's task knows about its wrong results, and its part in each checkpoint.
+
+This module uses no network. Call its methods between steps.
+
+Invariants:
+- A range enters the checkpoint that passes its cause, and leaves with the one that has its corrections.
+- A repair never changes the state of the live graph, and its own results invalidate nothing.
+- The live graph may hold a wrong value for a range that is still open. Its result is provisional or tainted
+  until a repair has checked it.
+"""
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import groupby
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from meshfold_core.graph import Graph
+from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Taint
+from meshfold_core.model.route import Route
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
+from meshfold_core.record_codec import VersionedCodec
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.corrections.difference import Change
+from meshfold_mesh.consumers.corrections.invalid_ranges import RANGES_MAX, Invalid, InvalidRanges, State
+from meshfold_mesh.consumers.corrections.past import Past
+from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, LAST_NS, Keys, Range, key_text
+from meshfold_mesh.consumers.corrections.reach import Reach
+from meshfold_mesh.consumers.corrections.repair import FinalTimes, Outcome, Plan
+from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold_native import (
+    batch_events,
+    final_times,
+    finalize_batch,
+    hold_back_batch,
+    publish_revisions,
+    set_repaired_outputs,
+    take_invalid,
+)
+
+__all__ = ("Repairs",)
+
+_PART: Final = "repairs"
+#: The events that one repair should read, and the result time that the first one covers.
+EVENTS_PER_REPAIR: Final = 50_000
+SPAN_NS_MIN: Final = 60 * 10**9
+GROWTH_MAX: Final = 16
+#: The most corrections in one checkpoint.
+CHANGES_MAX: Final = 4096
+#: After so many repairs of a range that did not end, a function probably crashes the process.
+ATTEMPTS_MAX: Final = 8
+#: The waits before a range is repaired again whose input or results the broker has lost.
+RETRIES_NS: Final = (60 * 10**9, 300 * 10**9, 1800 * 10**9)
+#: No event is expected this far beyond the present.
+FUTURE_NS: Final = 86_400 * 10**9
+#: The producer of the ranges that a rebuild has found again.
+_REPLAYED: Final = b"replay"
+
+_RECORD: Final = VersionedCodec("pipeline.repairs", tuple[Past, list[Invalid]], since=CORRECTIONS_LEVEL)
+
+
+class Repairs:
+    """The repairs of one run. It does nothing until `start`.
+
+    :param now_ns: returns the time of the wall clock
+    """
+
+    def __init__(
+        self, graph: Graph, saved: Mapping[str, bytes], counters: Counter[str], now_ns: Callable[[], int]
+    ) -> None:
+        self._graph = graph
+        self._counters = counters
+        self._now_ns = now_ns
+        known = _RECORD.decode(saved[_PART]) if _PART in saved else None
+        #: whether the checkpoint is from before the task could correct its results
+        self.is_new = known is None
+        self.past, ranges = known or (Past(b"", b""), [])
+        self.invalid = InvalidRanges(ranges)
+        self._wiring: OperatorWiring | None = None
+        #: by the address of each output that it corrects or taints
+        self._outputs: dict[str, tuple[Route[Any], Reach]] = {}
+        #: whether it recomputes all outputs, so that the live graph need not hear of late input
+        self.covers_all = False
+        #: Results are closed after this time, if it is set.
+        self.closed_after_ns: int | None = None
+        #: whether this run replays input whose results are stored
+        self.is_rebuilding = False
+        self._spans_ns: dict[str, int] = {}
+        #: the repair that has ended, and those of its changes that no checkpoint has yet
+        self._ended: tuple[Plan, Outcome] | None = None
+        self._changes = deque[Change]()
+
+    @staticmethod
+    def inherited(checkpoints: Sequence[Mapping[str, bytes]]) -> dict[str, bytes]:
+        """Return the parts that a new partition gets from the old ones. Their results are closed for it."""
+        old = [_RECORD.decode(parts[_PART]) for parts in checkpoints if _PART in parts]
+        if not old:
+            return {}
+        past = Past(b"", b"", min(own.start_ns for own, _ in old), max(own.closed_ns for own, _ in old))
+        ranges = [invalid for _, own in old for invalid in own]
+        return {_PART: _RECORD.encode((past, ranges), CORRECTIONS_LEVEL)}
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """Its contribution to a checkpoint."""
+        if self.is_new and not self.has_started:
+            return {}
+        return {_PART: _RECORD.encode((self.past, list(self.invalid)), CORRECTIONS_LEVEL)}
+
+    @property
+    def has_started(self) -> bool:
+        """Whether `start` was called."""
+        return self._wiring is not None
+
+    def start(self, wiring: OperatorWiring, *, has_side_effects: bool) -> None:
+        """Begin to invalidate results. The graph must have the format level for corrections."""
+        self._wiring = wiring
+        inputs = (*wiring.inputs, *wiring.live_inputs)
+        for route in wiring.reported_outputs if self.closed_after_ns != 0 else ():
+            reach = Reach(self._graph, inputs, route, has_side_effects=has_side_effects)
+            if reach.outcome != "closed":
+                self._outputs[route.address] = route, reach
+        recomputed = [route for route, reach in self._outputs.values() if reach.outcome == "recomputed"]
+        self.covers_all = 0 < len(recomputed) == len(wiring.outputs)
+        set_repaired_outputs(self._graph, recomputed)
+        self.invalid.keep(lambda own: own if own.output in self._outputs else None)
+
+    # Invalidating
+
+    def invalidate(self, route: Route[Any], causes: Iterable[tuple[Range, bytes]]) -> None:
+        """Record that some events of an input have changed, each with their producer."""
+        for cause, producer in causes:
+            for address, (_, reach) in self._outputs.items():
+                if (keys := reach.keys_of(route, cause.keys)) is not None:
+                    self._add_cause(address, cause._replace(keys=keys), producer, at_input=True)
+
+    def collect(self) -> None:
+        """Record what the stages have found."""
+        if self._outputs and (found := take_invalid(self._graph)):
+            addresses = {route.tag: address for address, (route, _) in self._outputs.items()}
+            for tag, producer, gap in found:
+                if tag in addresses:
+                    self._add_cause(addresses[tag], Range.of_gap(gap), producer, at_input=False)
+
+    def _add_cause(self, address: str, cause: Range, producer: bytes, *, at_input: bool) -> None:
+        results = self._outputs[address][1].affected(cause, at_input=at_input)
+        since_ns = self.past.oldest_ns() if results.since_ns <= FIRST_NS + 1 else results.since_ns
+        since_ns = max(since_ns, self.past.start_ns)
+        if since_ns <= results.until_ns:
+            now_ns = self._now_ns()
+            invalid = Invalid(address, results._replace(since_ns=since_ns), cause.until_ns, producer, now_ns)
+            if self.is_rebuilding:
+                # An earlier run has repaired the results that are final.
+                invalid = replace(invalid, producer=_REPLAYED, state="open", final_ns=results.until_ns)
+            self.invalid.add(invalid, now_ns)
+
+    def _final(self, address: str, keys: Keys) -> FinalTimes:
+        return FinalTimes(*final_times(self._graph, self._outputs[address][0], keys))
+
+    def _least_final_ns(self, invalid: Invalid) -> int:
+        return _least_ns(self._final(invalid.output, invalid.results.keys), invalid.results.keys)
+
+    @property
+    def has_open_ranges(self) -> bool:
+        """Whether `close_windows` has something to check."""
+        return self.has_started and any(own.state == "open" for own in self.invalid)
+
+    def close_windows(self) -> None:
+        """Find the ranges whose results the live graph has closed."""
+        if self.is_rebuilding:
+            self.invalid.keep(self._without_replayed)
+        else:
+            self.invalid.close_windows(self._least_final_ns, self._now_ns())
+
+    def _without_replayed(self, invalid: Invalid) -> Invalid | None:
+        if invalid.producer != _REPLAYED:
+            return invalid
+        since_ns = max(invalid.results.since_ns, self._least_final_ns(invalid) + 1)
+        rest = invalid.results._replace(since_ns=since_ns)
+        return replace(invalid, results=rest) if since_ns <= rest.until_ns else None
+
+    def hold_back(self, output: OutputBatch, *, is_prompt: bool) -> OutputBatch:
+        """Return a batch of live results in which those of invalid ranges are provisional or tainted.
+
+        :param is_prompt: whether a repair can follow at once
+        """
+        route, reach = self._outputs.get(output.address, (None, None))
+        if not self.invalid or route is None or reach is None or reach.outcome != "recomputed":
+            return output
+        find = self.invalid.covering(output.address)
+        provisional: set[int] = set()
+        partial: set[int] = set()
+        now_ns = self._now_ns()
+        for event in batch_events(route, output.meta, None, bytes(8), bytes(8), ()):
+            key = key_text(event)
+            if event.provisional or (found := find(key, event.time)) is None:
+                continue
+            keys = Keys("key", key)
+            state: State = "due"
+            if not is_prompt:
+                partial.add(event.seq)
+            elif event.result_id is not None and event.time <= self._final(output.address, keys).of(key):
+                provisional.add(event.seq)
+                state = "awaited"
+            results = Range(keys, event.time, event.time)
+            producer = b"" if found.producer == _REPLAYED else found.producer
+            self.invalid.add(Invalid(output.address, results, event.time, producer, now_ns, state), now_ns)
+        if not (provisional or partial):
+            return output
+        return replace(output, meta=hold_back_batch(output.meta, provisional, partial))
+
+    # Repairing
+
+    @property
+    def due_s(self) -> float:
+        """The seconds after which a checkpoint should begin a repair or publish one, or infinity."""
+        if self._ended is not None:
+            return 0.0
+        return max(0.0, self.invalid.next_ns - self._now_ns()) / 1e9 if self.has_started else math.inf
+
+    def waiting_since_ns(self, state: State | None = None) -> int | None:
+        """Return since when the oldest range has waited for its repair, if any does."""
+        states = ("due", "awaited") if state is None else (state,)
+        return min((own.since_ns for own in self.invalid if own.state in states), default=None)
+
+    @property
+    def closed_ns(self) -> int:
+        """The time of the first result that may change."""
+        after_ns = self.closed_after_ns
+        return (
+            self.past.closed_ns if after_ns is None else max(self.past.closed_ns, self._now_ns() - after_ns)
+        )
+
+    def begin(self, doubtful: Iterable[Range]) -> Plan | None:
+        """Return the next repair, if one is due. Call it when a checkpoint has all results so far.
+
+        :param doubtful: see `Plan`, with the keys and the times of the input
+        """
+        now_ns = self._now_ns()
+        while taken := self.invalid.take(now_ns, lambda address: self._spans_ns.get(address, SPAN_NS_MIN)):
+            address = taken[0].output
+            route, reach = self._outputs[address]
+            results = taken[0].results
+            for own in taken[1:]:
+                results = results.union(own.results)
+            end_ns = results.since_ns + self._spans_ns.get(address, SPAN_NS_MIN)
+            if results.since_ns < (oldest_ns := self.past.oldest_ns()):
+                # Nothing from before the first result can have expired.
+                end_ns = min(end_ns, oldest_ns - 1)
+            if end_ns < now_ns + FUTURE_NS:
+                results = results._replace(until_ns=min(results.until_ns, end_ns))
+            final = self._final(address, results.keys)
+            is_marking = reach.outcome == "marked" or taken[0].attempts > ATTEMPTS_MAX
+            if results.since_ns > final.latest_ns and not is_marking:
+                self.invalid.finish()
+                for own in taken:
+                    waits = replace(own, state="open", final_ns=own.results.since_ns, attempts=0)
+                    self.invalid.add(waits, now_ns)
+                continue
+            assert self._wiring is not None
+            return Plan(
+                self._wiring,
+                route,
+                reach,
+                [own.results._replace(until_ns=min(own.results.until_ns, results.until_ns)) for own in taken],
+                results,
+                max(own.cause_ns for own in taken),
+                final,
+                self.closed_ns,
+                self.past.kept_ns,
+                is_marking,
+                [
+                    reach.affected(own._replace(keys=keys))
+                    for own in doubtful
+                    for input_route in self._wiring.inputs
+                    if (keys := reach.keys_of(input_route, own.keys)) is not None
+                ],
+            )
+        return None
+
+    def give_up(self, wait_ns: int) -> None:
+        """End the present repair without a result. It is tried again."""
+        taken = self.invalid.taken
+        self.invalid.finish()
+        for own in taken:
+            again = replace(own, state="due", attempts=own.attempts - 1)
+            self.invalid.add(again, self._now_ns(), wait_ns=wait_ns)
+
+    def end(self, plan: Plan, outcome: Outcome) -> None:
+        """Have the next checkpoints publish what the present repair has found."""
+        self._ended = plan, outcome
+        self._changes.extend(outcome.changes)
+        width_ns = min(plan.results.until_ns - plan.results.since_ns + outcome.lookback_ns, LAST_NS)
+        growth = min(GROWTH_MAX, EVENTS_PER_REPAIR / max(1, outcome.events))
+        span_ns = max(SPAN_NS_MIN, outcome.lookback_ns, int(width_ns * growth))
+        self._spans_ns[plan.output.address] = min(span_ns, LAST_NS)
+
+    def publish(self, room_bytes: int, take: Callable[[], list[OutputBatch]]) -> list[OutputBatch]:
+        """Return the corrections for a checkpoint.
+
+        :param take: removes the results that the graph has published, of which there are none yet
+        """
+        if self._ended is None:
+            return []
+        plan, outcome = self._ended
+        changes: list[Change] = []
+        while self._changes and len(changes) < CHANGES_MAX and (room_bytes > 0 or not changes):
+            changes.append(self._changes.popleft())
+            room_bytes -= changes[-1].event.payload_size + 256
+        finals = self._publish(plan.output, changes)
+        self._counters["corrected"] += len(changes) - len(finals)
+        if not self._changes:
+            self._ended = None
+            self._counters["repairs"] += 1
+            self._continue(plan, outcome)
+        return [replace(own, meta=finalize_batch(own.meta, finals)) if finals else own for own in take()]
+
+    def _publish(self, route: Route[Any], changes: Sequence[Change]) -> dict[int, Event[Any]]:
+        """Return the provisional results that the events make final, by the numbers of those."""
+        finals: dict[int, Event[Any]] = {}
+        for (is_final, is_marked), run in groupby(changes, lambda own: (own.kind == "final", own.is_marked)):
+            alike = list(run)
+            taints = [*[Taint.STATE_RECOMPUTED] * (not is_final), *[Taint.STATE_PARTIAL] * is_marked]
+            revisions = [
+                ("addition", own.event, None) if own.kind == "final" else (own.kind, own.event, own.stored)
+                for own in alike
+            ]
+            events = publish_revisions(self._graph, route, revisions, taints)
+            for event, own in zip(events, alike, strict=True):
+                if is_final and own.stored is not None:
+                    finals[event.seq] = own.stored
+        return finals
+
+    def _continue(self, plan: Plan, outcome: Outcome) -> None:
+        """Replace the ranges of a repair by what is left of them."""
+        now_ns = self._now_ns()
+        taken = self.invalid.taken
+        self.invalid.finish()
+        end_ns = plan.results.until_ns
+        for own in taken:
+            results = own.results
+            final_ns = _least_ns(plan.final, results.keys)
+            is_settled = outcome.settled_ns < end_ns and outcome.settled_ns <= final_ns
+            if outcome.may_return and own.attempts <= len(RETRIES_NS):
+                done = replace(own, results=results._replace(until_ns=min(results.until_ns, end_ns)))
+                self.invalid.add(replace(done, state="due"), now_ns, wait_ns=RETRIES_NS[own.attempts - 1])
+            if results.until_ns > end_ns and not is_settled:
+                for keys in _unsettled(own, end_ns, outcome):
+                    rest = Range(keys, end_ns + 1, results.until_ns)
+                    self.invalid.add(replace(own, results=rest, attempts=0), now_ns, wait_ns=0)
+            rest = Range(results.keys, max(results.since_ns, final_ns + 1), min(results.until_ns, end_ns))
+            if rest.since_ns <= rest.until_ns and plan.reach.outcome == "recomputed" and not is_settled:
+                waits = replace(own, results=rest, state="open", attempts=0)
+                self._add_open(waits, outcome, now_ns)
+
+    def _add_open(self, waits: Invalid, outcome: Outcome, now_ns: int) -> None:
+        """Add a range, and its keys that have a result which the live graph may never publish."""
+        results = waits.results
+        until_ns = max(results.since_ns, min(results.until_ns, outcome.settled_ns))
+        self.invalid.add(replace(waits, final_ns=until_ns), now_ns)
+        if results.keys.scope == "key" or len(outcome.open_ns) <= RANGES_MAX // 4:
+            keys = [results.keys.text] if results.keys.scope == "key" else outcome.open_ns
+            for key in keys:
+                if (time_ns := outcome.open_ns.get(key)) is not None and results.has(key, time_ns):
+                    own = Range(Keys("key", key), time_ns, results.until_ns)
+                    self.invalid.add(replace(waits, results=own, final_ns=time_ns), now_ns)
+
+
+def _unsettled(invalid: Invalid, end_ns: int, outcome: Outcome) -> list[Keys]:
+    """Return the keys of a range that are still invalid after a time. One dead meter must not keep all so."""
+    keys = invalid.results.keys
+    unsettled = outcome.unsettled_keys
+    if unsettled is None or invalid.cause_ns > end_ns or len(unsettled) > RANGES_MAX // 4:
+        return [keys]
+    return [Keys("key", key) for key in unsettled if keys.has(key)]
+
+
+def _least_ns(final: FinalTimes, keys: Keys) -> int:
+    """Return the time up to which the results of all these keys are final."""
+    if keys.scope == "key":
+        return final.of(keys.text)
+    return min([final.others_ns, *(ns for key, ns in final.by_key.items() if keys.has(key))])

@@ -1,0 +1,305 @@
+"""Late input and corrections change the stored results, without any option or command."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+import meshfold as mf
+from meshfold.testing import SimulatedMesh, SimulatedSink
+from meshfold_mesh.node.apps.runner import App
+
+pytestmark = pytest.mark.slow
+
+SECOND = 10**9
+MINUTE = 60 * SECOND
+SALES = mf.route("till/shop/sales", int, retention="30d")
+FLEET = mf.route("{till}/shop/sales", int, retention="30d")
+PRICES = mf.route("market/shop/prices", int, retention="30d")
+MINUTES = mf.route("shared/shop/minutes", int, retention="30d")
+ROLLUPS = mf.route("office/shop/rollups", int, retention="30d")
+
+
+def app_of(declare: Callable[[mf.Node], object]) -> App:
+    async def app(node: mf.Node, stop: asyncio.Event) -> None:
+        declare(node)
+
+    return app
+
+
+def summing(route=SALES, width="1m", **options) -> App:
+    return app_of(
+        lambda node: (
+            node.pipe(route).tumbling_window(width, aggregate=mf.sum_()).into(MINUTES, name="sums", **options)
+        )
+    )
+
+
+class Shop:
+    """Publishes sales at times that are seconds from a full hour, two hours ago."""
+
+    def __init__(self, mesh: SimulatedMesh) -> None:
+        self.mesh = mesh
+        self.start_ns = (time.time_ns() // (60 * MINUTE) - 2) * 60 * MINUTE
+
+    def at(self, second: float) -> int:
+        return self.start_ns + round(second * SECOND)
+
+    async def sell(self, till: mf.Node, *sales: tuple[float, int], key="tea", route=SALES) -> list[mf.Event]:
+        events = [await till.publish(route, cents, key=key, time=self.at(second)) for second, cents in sales]
+        await self.mesh.advance(5)
+        return events
+
+    async def rows(self, node: mf.Node, route=MINUTES, key="tea") -> dict[int, object]:
+        """Return the final results by their first second. A tainted one is a tuple."""
+        events = [event for event in await node.history(route, key=key) if not event.provisional]
+        rows = {
+            ((event.window_start or event.time) - self.start_ns) // SECOND: (event.value, "partial")
+            if "STATE_PARTIAL" in event.taints
+            else event.value
+            for event in events
+        }
+        assert len(rows) == len(events), "a window has two results"
+        return rows
+
+    async def warnings(self) -> list[str]:
+        status = await self.mesh.status()
+        return [*status.problems, *status.warnings]
+
+
+@pytest.mark.parametrize("options", [{}, {"failover": True}, {"partitions": 3}], ids=str)
+async def test_a_late_sale_corrects_its_row_and_those_downstream(
+    simulated_mesh: SimulatedMesh, options
+) -> None:
+    shop = Shop(simulated_mesh)
+    table = SimulatedSink()
+
+    def office(node: mf.Node) -> None:
+        node.pipe(MINUTES).tumbling_window("5m", aggregate=mf.sum_()).into(ROLLUPS, name="rollups")
+        node.sink("table", table.connector(), of=ROLLUPS)
+
+    till, books, _ = await simulated_mesh.start(
+        "till", ("books", summing(**options)), ("office", app_of(office))
+    )
+    await shop.sell(till, (20, 100), (61, 5), (310, 1), (400, 1))
+    assert await shop.rows(books, ROLLUPS) == {0: 105}
+
+    await shop.sell(till, (59, 40), (130, 7))
+    await simulated_mesh.advance(5)
+
+    assert await shop.rows(books) == {0: 140, 60: 5, 120: 7, 300: 1}
+    assert await shop.rows(books, ROLLUPS) == {0: 152}
+    assert [event.value for event in table.events if not event.provisional] == [152]
+    assert not (await books.history(MINUTES)).gaps
+    assert await shop.warnings() == []
+
+
+async def test_a_reading_is_corrected_and_withdrawn(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    till, books = await simulated_mesh.start("till", ("books", summing()))
+    first, only, _ = await shop.sell(till, (20, 10), (70, 4), (130, 1))
+
+    await till.replace(SALES, first.id, 15)
+    await till.withdraw(SALES, only.id)
+    await simulated_mesh.advance(5)
+    assert await shop.rows(books) == {0: 15}
+
+    await shop.sell(till, (75, 2))
+    assert await shop.rows(books) == {0: 15, 60: 2}
+    assert (await books.history(MINUTES, until=shop.at(120)))[-1].is_correction
+
+
+async def test_a_handler_gets_one_right_result_of_a_window_that_was_corrected_while_open(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop = Shop(simulated_mesh)
+    invoices: list[int] = []
+    mailer = app_of(lambda node: node.on(MINUTES, name="invoices")(lambda cents: invoices.append(cents)))
+    till, books, _ = await simulated_mesh.start("till", ("books", summing()), ("mailer", mailer))
+    first, _ = await shop.sell(till, (20, 10), (30, 1))
+    await till.replace(SALES, first.id, 20)
+    await simulated_mesh.advance(5)
+    books = await simulated_mesh.restart(books)
+
+    await shop.sell(till, (61, 5))
+
+    assert await shop.rows(books) == {0: 21}
+    assert invoices == [21]
+    assert await shop.warnings() == []
+
+
+async def test_a_new_pipeline_starts_with_the_current_readings(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    till = await simulated_mesh.start("till")
+    first, second, *_ = await shop.sell(till, (20, 10), (30, 1), (70, 2), (130, 1))
+    await till.replace(SALES, first.id, 20)
+    await till.replace(SALES, first.id, 30)
+    await till.withdraw(SALES, second.id)
+    await simulated_mesh.advance(5)
+
+    books = await simulated_mesh.start(("books", summing()))
+    await simulated_mesh.advance(5)
+
+    versions = await books.history(MINUTES, replaced=True)
+    assert [event.value for event in versions if not event.provisional] == [30, 2]
+
+
+async def test_a_correction_of_a_converted_reading_is_converted_once(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    app = app_of(lambda node: node.pipe(SALES).map(lambda cents: 2 * cents).into(MINUTES, name="twice"))
+    till, books = await simulated_mesh.start("till", ("books", app))
+    first, *_ = await shop.sell(till, (20, 10), (20, 3), (30, 1))
+
+    await till.replace(SALES, first.id, 7)
+    await shop.sell(till, (20, 4))
+
+    assert Counter((await books.history(MINUTES)).values) == Counter([14, 6, 2, 8])
+
+
+async def test_a_correction_moves_a_sale_to_another_partition(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        @node.pipeline("sums", partitions=4, key_by=str)
+        def _(graph: mf.Graph) -> None:
+            graph.pipe(SALES).key_by(str).tumbling_window("1m", aggregate=mf.count()).into(MINUTES)
+
+    till, books = await simulated_mesh.start("till", ("books", app_of(declare)))
+    events = await shop.sell(till, *((10 + cents, cents) for cents in range(8)), (130, 0))
+    for event in events[:8]:
+        await till.replace(SALES, event.id, 100 + event.value % 2)
+    await simulated_mesh.advance(10)
+
+    history = await books.history(MINUTES, until=shop.at(60))
+    assert {event.key: event.value for event in history} == {"100": 4, "101": 4}
+    assert await shop.warnings() == []
+
+
+async def test_the_backlog_of_a_new_device_is_counted(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        node.pipe(FLEET).key_by(lambda _: "tea").tumbling_window("1m", aggregate=mf.sum_()).into(
+            MINUTES, name="all"
+        )
+
+    till, books = await simulated_mesh.start("till", ("books", app_of(declare)))
+    await shop.sell(till, *((second, 10) for second in range(30, 3600, 60)))
+    new = await simulated_mesh.start("kiosk")
+    await shop.sell(new, *((second, 7) for second in range(20, 3700, 60)), route=FLEET.of("kiosk"))
+    await simulated_mesh.advance(10)
+
+    assert await shop.rows(books) == dict.fromkeys(range(0, 3540, 60), 17)
+
+
+async def test_a_late_or_corrected_price_corrects_the_bills(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        costs = node.pipe(SALES).lookup_join(PRICES, lambda count, price: count * price)
+        costs.tumbling_window("1m", aggregate=mf.sum_()).into(MINUTES, name="bills")
+
+    till, market, books = await simulated_mesh.start("till", "market", ("books", app_of(declare)))
+    await shop.sell(market, (0, 2), (180, 3), route=PRICES)
+    await shop.sell(till, *((second, 10) for second in range(30, 300, 60)))
+
+    (late,) = await shop.sell(market, (100, 5), route=PRICES)
+    assert await shop.rows(books) == {0: 20, 60: 20, 120: 50, 180: 30}
+
+    await market.replace(PRICES, late.id, 6)
+    (last,) = await shop.sell(market, (200, 4), route=PRICES)
+    await market.replace(PRICES, last.id, 1)
+    await shop.sell(till, (330, 10), (390, 10))
+    await simulated_mesh.advance(5)
+    assert await shop.rows(books) == {0: 20, 60: 20, 120: 60, 180: 10, 240: 10, 300: 10}
+    assert await shop.warnings() == []
+
+
+async def test_a_redriven_dead_letter_corrects_its_window(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    simulated_mesh.allow_failures("KeyError")
+    rates = {10: 2}
+
+    def declare(node: mf.Node) -> None:
+        converted = node.pipe(SALES).map(lambda cents: cents * rates[cents])
+        converted.tumbling_window("1m", aggregate=mf.sum_()).into(MINUTES, name="sums")
+
+    till, books = await simulated_mesh.start("till", ("books", app_of(declare)))
+    await shop.sell(till, (20, 10), (30, 7), (70, 10))
+    await simulated_mesh.advance(30)
+    await shop.sell(till, (40, 10))
+    assert await shop.rows(books) == {0: (40, "partial")}
+
+    rates[7] = 3
+    await simulated_mesh.command("consumer redrive sums")
+    await simulated_mesh.advance(5)
+
+    assert await shop.rows(books) == {0: 61}
+    assert await shop.warnings() == []
+
+
+async def test_a_repair_outlives_a_kill(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    till, books = await simulated_mesh.start("till", ("books", summing()))
+    await shop.sell(till, (20, 100), (61, 5))
+    for number, seconds in enumerate((0.05, 0.9, 1.01, 1.03, 1.06, 1.1), 1):
+        await till.publish(SALES, 1, key="tea", time=shop.at(30))
+        await simulated_mesh.advance(seconds)
+        simulated_mesh.kill(books)
+        books = await simulated_mesh.restart(books)
+        await simulated_mesh.advance(5)
+        assert await shop.rows(books) == {0: 100 + number}
+
+
+async def test_a_row_whose_input_has_expired_is_tainted_and_keeps_its_value(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    brief = mf.route("till/shop/brief", int, retention="1h")
+    till, books = await simulated_mesh.start("till", ("books", summing(brief)))
+    shop = Shop(simulated_mesh)
+    shop.start_ns = (time.time_ns() // MINUTE + 1) * MINUTE
+    await simulated_mesh.advance(200)
+    await shop.sell(till, (20, 100), (70, 5), (130, 1), route=brief)
+    await simulated_mesh.skip("3h")
+    await shop.sell(till, (10_000, 3), (10_100, 1), route=brief)
+    await simulated_mesh.advance("10m")
+
+    await shop.sell(till, (30, 40), (10_001, 4), route=brief)
+
+    assert await shop.rows(books) == {0: (100, "partial"), 60: 5, 120: 1, 9960: 7}
+    assert "could not be corrected" in " ".join(await shop.warnings())
+
+
+async def test_a_deploy_leaves_earlier_rows_and_late_input_taints_them(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    till, books = await simulated_mesh.start("till", ("books", summing()))
+    await shop.sell(till, (20, 100), (21, 1), (61, 5))
+
+    def declare(node: mf.Node) -> None:
+        node.pipe(SALES).tumbling_window("1m", aggregate=mf.max_()).into(MINUTES, name="sums")
+
+    books = await simulated_mesh.restart(books, app_of(declare))
+    await shop.sell(till, (130, 1))
+    await shop.sell(till, (30, 40), (62, 6))
+
+    assert await shop.rows(books) == {0: (101, "partial"), 60: 6}
+    assert "meshfold consumer rewind sums" in " ".join(await shop.warnings())
+
+
+async def test_a_device_that_is_always_late_does_not_delay_the_others(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    till, kiosk, books = await simulated_mesh.start("till", "kiosk", ("books", summing(FLEET)))
+    await shop.sell(till, (20, 100), (7000, 5))
+    await shop.sell(kiosk, (7000, 1), key="coffee", route=FLEET.of("kiosk"))
+    for second in range(240):
+        await kiosk.publish(FLEET.of("kiosk"), 1, key="coffee", time=shop.at(second))
+        await simulated_mesh.advance(0.25)
+
+    await shop.sell(till, (30, 1))
+
+    assert await shop.rows(books) == {0: 101}
+    await simulated_mesh.advance(70)
+    assert await shop.rows(books, key="coffee") == dict.fromkeys(range(0, 240, 60), 60)
+    assert len(await books.history(MINUTES, key="coffee", replaced=True)) < 20
