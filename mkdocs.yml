@@ -69,7 +69,7 @@ nav:
           - guide/durable.md
           - guide/fleets.md
           - guide/history.md
-          - guide/backfill.md
+          - guide/late-data.md
           - guide/calls.md
           - guide/control.md
           - guide/queues.md
