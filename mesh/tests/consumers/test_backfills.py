@@ -26,7 +26,7 @@ def hours_ago(hours: int) -> int:
 
 async def final_values(node: mf.Node, route: mf.Route[int] = HOURLY) -> list[int]:
     events = [event for event in await node.history(route) if not event.provisional]
-    assert not any("STATE_PARTIAL" in event.taints for event in events)
+    assert not [event for event in events if "STATE_PARTIAL" in event.taints]
     return [event.value for event in sorted(events, key=lambda event: event.time)]
 
 
@@ -42,7 +42,7 @@ async def follow_status(mesh: SimulatedMesh) -> None:
 
 
 @pytest.mark.parametrize("kind", ["own key", "shared key", "partitions", "own times"])
-async def test_the_rewind_that_status_names_and_a_new_pipeline_count_a_backfill(
+async def test_a_running_and_a_new_pipeline_count_a_backfill(
     simulated_mesh: SimulatedMesh, kind: str
 ) -> None:
     mesh = simulated_mesh
@@ -61,8 +61,6 @@ async def test_the_rewind_that_status_names_and_a_new_pipeline_count_a_backfill(
             time_ns = None if kind == "own times" else start_ns + hour * HOUR
             await depot.publish(FARES, hour, key="cab", time=time_ns, until="broker")
         await mesh.advance(10)
-    assert await final_values(centre) == [990, 991]
-    await follow_status(mesh)
     assert await final_values(centre) == [1, 2, 1980, 991]
     assert "gaps" not in await findings(mesh)
     assert not (await centre.history(HOURLY)).gaps
@@ -180,10 +178,6 @@ async def test_a_total_counts_the_archive_of_a_device_that_was_not_the_first(
         await depot.publish(fleet.of(depot.name), hour, time=hours_ago(20 - hour), until="broker")
         await simulated_mesh.advance(1)
     await simulated_mesh.advance(10)
-    (own,) = (finding for finding in (await simulated_mesh.status()).findings if "gaps" in finding.text)
-    assert len(own.consequences) == 1
-    await simulated_mesh.command(own.fix.split("`meshfold ")[1].partition("`")[0] + " --yes")
-    await simulated_mesh.advance(20)
     assert await final_values(centre) == [1, 20]
     assert "gaps" not in await findings(simulated_mesh)
 
@@ -229,7 +223,8 @@ async def test_a_rewind_stops_instead_of_tainting_the_windows_that_wait_for_a_wr
         await mesh.advance(0.5)
     depot.bridge.graph.publish_many(FARES, [7, 1], times=[hours_ago(10 * count), hours_ago(0)])
     await mesh.advance(10)
-    await follow_status(mesh)
+    await mesh.command("consumer rewind hourly --yes")
+    await mesh.advance(20)
     assert re.search(r"rewind has stopped .* that depot has published", await findings(mesh))
     if remedy == "seek":
         await follow_status(mesh)

@@ -144,7 +144,7 @@ class UnreadInputs:
         if not self._reading.done():
             return False
         times = self._reading.result()
-        holds_all = graph.replay.rewind is not None and graph.counters["late"] > 0
+        holds_all = graph.replay.rewind is not None and graph.counters["late"] + graph.counters["repairs"] > 0
         holds_all |= times.events <= UNTIMED_EVENTS_MAX and assigns_times(graph.graph)
         merged = Dependencies(graph.graph).merged_routes()
         self._events = UnreadEvents(inputs, times, merged, holds_all=holds_all)
