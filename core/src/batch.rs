@@ -5,6 +5,7 @@
 //! batch has exactly one encoding, and all other bytes are refused, except that a text is shortened to its limit. The
 //! encoder keeps every field within its limit. `docs/reference/batch-format.md` has the complete specification.
 
+use crate::event::revision::{Revision, Version};
 use crate::event::{Event, EventId, Extra, PARENT_RANGES_MAX, ParentRange, Tag};
 use crate::format_level::FormatLevel;
 use crate::origin::{
@@ -12,7 +13,6 @@ use crate::origin::{
     SUCCESSOR, WRITERS_MAX,
 };
 use crate::payload::Payload;
-use crate::revision::{Revision, Version};
 use crate::rows::Events;
 use crate::taint;
 use crate::text::fitted;

@@ -3,15 +3,17 @@
 //! `Event` has the fields that every event needs. The others are in `Extra`, which exists only if one of them is set.
 //! Every publish creates an event, so its size determines much of the cost.
 
+pub mod revision;
+
 use std::ops::Deref;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use self::revision::Revision;
 use crate::hash::{digest, mix};
 use crate::origin::{BY_DEVICE, BY_KEY, Origin, OriginId};
 use crate::payload::Payload;
-use crate::revision::Revision;
 pub use crate::tag::{NAMELESS, Tag};
 use crate::trace_context::{Link, SpanId, TraceContext};
 

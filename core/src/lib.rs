@@ -34,7 +34,6 @@ pub mod payload;
 pub mod progress;
 #[rustfmt::skip]
 pub mod registry;
-pub mod revision;
 pub mod ring;
 pub mod rows;
 mod tag;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use meshfold_core::batch::{Columns, columns, decode, edit_meta, encode, scan};
+use meshfold_core::event::revision::{Revision, Version};
 use meshfold_core::event::{Event, EventId, Extra, ParentRange};
 use meshfold_core::format_level::FormatLevel;
 use meshfold_core::origin::{BY_DEVICE, BY_KEY, FLAGS, Origin, OriginId};
-use meshfold_core::revision::{Revision, Version};
 use meshfold_core::taint::{join, normalize};
 use meshfold_core::text::{TEXT_BYTES_MAX, fitted};
 use proptest::prelude::*;

@@ -1,4 +1,4 @@
-//! Publishes revisions, and finds the corrections among events. See `meshfold_core::revision`.
+//! Publishes revisions, and finds the corrections among events. See `meshfold_core::event::revision`.
 
 #![allow(
     clippy::needless_pass_by_value,
@@ -7,7 +7,7 @@
 
 use meshfold_core::batch::{edit_meta, scan};
 use meshfold_core::event::EventId;
-use meshfold_core::revision::Revision;
+use meshfold_core::event::revision::Revision;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};

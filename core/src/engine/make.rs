@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use super::{Engine, Input, Moment};
 use crate::batch::TEXTS_MAX;
+use crate::event::revision::Revision;
 use crate::event::{Event, EventId, Extra, ParentRange, Parents, add_parent, root_trace};
 use crate::inheritance::Inherited;
 use crate::item::Item;
 use crate::origin::{BY_DEVICE, Origin};
 use crate::payload::Payload;
 use crate::registry::LINEAGE_TRUNCATED;
-use crate::revision::Revision;
 use crate::taint;
 use crate::value::Value;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::turn::Arriving;
 use super::{Engine, Refused, Route};
+use crate::event::revision::{Revision, Version};
 use crate::event::{Event, EventId, Extra};
 use crate::format_level::FormatLevel;
 use crate::origin::{NONE, Origin};
-use crate::revision::{Revision, Version};
 use crate::taint;
 
 impl Engine {

@@ -4,7 +4,7 @@
 //! own timestamp, so that holds in any order of arrival. Only taps get corrections, and the queues that ask for
 //! them: operators are append-only.
 
-use crate::event::{Event, EventId};
+use super::{Event, EventId};
 
 /// What a replacement or a withdrawal is a version of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
