@@ -242,6 +242,8 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "route accept-loss",
         "consumer accept-loss",
         "consumer cancel",
+        "consumer close",
+        "consumer differences",
         "consumer discard",
         "consumer unregister",
         "consumer ls",

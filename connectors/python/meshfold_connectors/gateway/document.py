@@ -85,6 +85,7 @@ class _ConsumerEntry(_Entry, frozen=True):
     retry: int | dict[str, Any] | None = None
     since: str | None = None
     failover: bool = False
+    closed_after: str | None = None
 
 
 class GatewayDocument(msgspec.Struct, frozen=True):
@@ -95,10 +96,11 @@ class GatewayDocument(msgspec.Struct, frozen=True):
     sources: dict[str, SourceEntry]
     sinks: dict[str, SinkEntry]
     #: the options of the consumer that runs the actors:
-    #: a number of retries or the arguments of `Retry`, where it begins, and its failover
+    #: a number of retries or the arguments of `Retry`, where it begins, its failover, and when results close
     retry: int | dict[str, Any] | None
     since: str | None
     failover: bool
+    closed_after: str | None
     #: the arguments of `HttpApi`, and optionally `connection`
     api: dict[str, Any] | None
 
@@ -155,5 +157,6 @@ def read_document(
         consumer.retry,
         consumer.since,
         consumer.failover,
+        consumer.closed_after,
         api,
     )

@@ -85,7 +85,11 @@ class Installation:
         if not plan.has_consumer:
             return
         declare = self._node.pipeline(
-            plan.consumer_name, retry=plan.retry, since=plan.since, failover=plan.failover
+            plan.consumer_name,
+            retry=plan.retry,
+            since=plan.since,
+            failover=plan.failover,
+            closed_after=plan.closed_after,
         )
         self._actors = await asyncio.to_thread(declare, plan.install)
         try:
@@ -166,4 +170,5 @@ async def _serve(node: Node, plan: Plan, on_started: Callable[[], None]) -> None
 
 
 def _actors_of(plan: Plan) -> object:
-    return plan.network, plan.bundled, plan.links, plan.routes, plan.retry, plan.since, plan.failover
+    options = plan.retry, plan.since, plan.failover, plan.closed_after
+    return plan.network, plan.bundled, plan.links, plan.routes, options

@@ -34,7 +34,7 @@ from meshfold_connectors.gateway.guarded_effects import GuardedEffects
 from meshfold_connectors.gateway.loops import LoopCheck
 from meshfold_connectors.gateway.referenced_files import Bundle, ReferencedFiles
 from meshfold_connectors.gateway.setpoint_follower import FollowedRoute
-from meshfold_core.durations import positive_ns
+from meshfold_core.durations import event_ns, positive_ns
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.consumer_hooks import ConsumerHooks
@@ -175,6 +175,10 @@ class Plan:
         self.since: str | None = None
         with self._at("since"):
             self.since = _since_of(document.since)
+        self.closed_after = document.closed_after
+        with self._at("closed_after"):
+            if self.closed_after is not None:
+                event_ns(self.closed_after, "closed_after")
         if not environment.has_mesh:
             self._require_standalone()
         if self.errors:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypedDict
 
 if TYPE_CHECKING:
-    from meshfold_core.durations import Duration
+    from meshfold_core.durations import Duration, EventDuration
     from meshfold_core.model.failure_policy import Retry
     from meshfold_core.model.position import ParsedPosition, Position
     from meshfold_core.model.route import Route
@@ -32,6 +32,7 @@ class ConsumerArguments(TypedDict, total=False):
     key_version: int
     lease: Duration
     state_bytes: int | None
+    closed_after: EventDuration | None
 
 
 @dataclass(frozen=True, slots=True)

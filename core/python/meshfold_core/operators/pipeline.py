@@ -497,7 +497,7 @@ class Pipeline[T, End = Any](
         :param name: the display name, which on a node is also the consumer's name. The default is derived
             from the routes
         :param options: only on a node, with a durable input: `retry`, `since`, `failover`, `partitions`,
-            `key_by`, `key_version`, `lease` and `state_bytes`, as for `Node.pipeline`
+            `key_by`, `key_version`, `lease`, `state_bytes` and `closed_after`, as for `Node.pipeline`
         :raises WiringError: if it would create a cycle, a stage has invalid settings, an option does not
             apply, or named aggregates do not match the fields of `sink`
         """

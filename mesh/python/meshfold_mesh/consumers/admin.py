@@ -18,6 +18,7 @@ from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.consumer_names import may_list_consumer, require_consumer_control
 from meshfold_mesh.protocol.access import StoredObject
+from meshfold_mesh.protocol.closed_periods import CONSUMER_DIFFERENCES, DifferencePage, ListDifferences
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_ACCEPT,
     CONSUMER_LETTERS,
@@ -63,6 +64,7 @@ class ConsumerAdmin:
         self._find = find
         self._clock = host.me.clock
         responder.serve(CONSUMER_ACCEPT, self._accept, lookup=self._lookup)
+        responder.serve(CONSUMER_DIFFERENCES, self._differences, lookup=self._lookup)
         responder.serve(CONSUMER_SHOW, self._show)
         responder.serve(CONSUMER_SYNC, self._sync, lookup=self._lookup)
         responder.serve(CONSUMER_LETTERS, self._change_letters, lookup=self._lookup)
@@ -91,7 +93,9 @@ class ConsumerAdmin:
             )
         return runners
 
-    async def _lookup(self, asked: AcceptGaps | SyncTask | ChangeDeadLetters) -> StoredObject:
+    async def _lookup(
+        self, asked: AcceptGaps | SyncTask | ChangeDeadLetters | ListDifferences
+    ) -> StoredObject:
         (runner,) = await self._wait_for([(asked.name, asked.task)])
         inputs = [route.address for route in runner.definition.inputs]
         return StoredObject(inputs, has_failover=not runner.checkpoints.is_local)
@@ -145,10 +149,31 @@ class ConsumerAdmin:
             failover=not runner.checkpoints.is_local,
             progress=runner.progress(runner.offset()),
             counters=runner.totals.counters(runner.counters)
+            | runner.repair_state()
             | ({RETRYING: 1} if runner.is_retrying() else {}),
             letters=[self._row(sender, runner, letter, with_value=bool(asked.event)) for letter in letters],
             queue=runner.queue_details(),
         )
+
+    def _may_open(self, sender: Identity, address: Address) -> bool:
+        """Return whether a member may read all values of a route, also those from before its grant."""
+        book = self._book
+        decision = book.probe(sender.tag, Action.PAYLOAD_OPEN, address)
+        return (decision.allowed and not decision.limits) and (
+            not book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address)
+            or administers(book, sender, (address.text,))
+        )
+
+    async def _differences(self, sender: Identity, asked: ListDifferences) -> DifferencePage:
+        (runner,) = await self._wait_for([(asked.name, asked.task)])
+        outputs = runner.definition.outputs
+        for route in () if self._may_see_keys(sender, runner) else outputs:
+            self._book.require(sender.tag, Action.META_READ, route.addr)
+        page = await runner.differences(asked)
+        readable = {route.text for route in outputs if self._may_open(sender, route.addr)}
+        hidden = {"stored": None, "recomputed": None, "omitted": "permission"}
+        rows = [row if row.route in readable else structs.replace(row, **hidden) for row in page.differences]
+        return structs.replace(page, differences=rows)
 
     def _row(
         self, sender: Identity, runner: TaskRunner, letter: DeadLetterRecord, *, with_value: bool
@@ -158,14 +183,8 @@ class ConsumerAdmin:
         An exception message often contains parts of the value, so the reason and the value need the same
         grant.
         """
-        book = self._book
         address = Address.parse(letter.address)
-        decision = book.probe(sender.tag, Action.PAYLOAD_OPEN, address)
-        # A dead letter can be older than the grant.
-        may_open = (decision.allowed and not decision.limits) and (
-            not book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address)
-            or administers(book, sender, (address.text,))
-        )
+        may_open = self._may_open(sender, address)
         return DeadLetterRow(
             event=letter.id,
             route=address.short,

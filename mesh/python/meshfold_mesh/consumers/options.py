@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshfold_consensus import LEASE_S
-from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.durations import Duration, EventDuration, event_ns, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.position import ParsedPosition, Position, consumer_start
@@ -48,6 +48,7 @@ class ConsumerOptions:
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
         key_version: int = 1,
+        closed_after: EventDuration | None = None,
     ) -> ConsumerOptions:
         """Return the options. `partitions` implies `failover`.
 
@@ -80,9 +81,9 @@ class ConsumerOptions:
             )
         has_failover = failover or partitions is not None
         start = consumer_start(since)
-        return cls(
-            name, retry, start, has_failover, partitions, to_seconds(lease, "lease"), state_bytes, key_version
-        )
+        lease_s = to_seconds(lease, "lease")
+        after_ns = None if closed_after is None else event_ns(closed_after, "closed_after")
+        return cls(name, retry, start, has_failover, partitions, lease_s, state_bytes, key_version, after_ns)
 
     def reading(self) -> ReadOptions:
         """Return the options for the store."""

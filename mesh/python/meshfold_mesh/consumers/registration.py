@@ -68,6 +68,8 @@ class Registration:
         self._reasons: set[bytes] = set()
         #: why the voters do not let the task run on this node
         self._refusal: WiringError | None = None
+        #: see `PendingCommand.closed_ns`; None until the voters have responded
+        self._closed_ns: int | None = None
 
     async def begin(self, runner: TaskRunner) -> None:
         """Report a run from now on. In the first one, and under a new lease, wait a moment for a command.
@@ -82,11 +84,12 @@ class Registration:
         is_pending = self.command is not None and self.command.id != runner.commands.seek.id
         if self._context.me.context.standalone:
             self._token = runner.checkpoints.token
+            self._closed_ns = 0
         elif is_pending or self._token != runner.checkpoints.token:
             self._token = runner.checkpoints.token
             # Another node may have applied this command and later ones, or it may have been cancelled.
             self.command = None
-            self._reported = None
+            self._reported = self._closed_ns = None
             self._was_answered.clear()
             if self._job is not None:
                 self._job.cancel()
@@ -103,6 +106,8 @@ class Registration:
             self._is_due.set()
         self._require_admitted()
         self._check_inputs()
+        if self._closed_ns is not None:
+            runner.learn_closed(self._closed_ns)
 
     def _require_admitted(self) -> None:
         if self._refusal is not None:
@@ -229,7 +234,9 @@ class Registration:
                     self._awaits_upstream_since = self._scope.loop.time()
                     self._is_due.set()
                 self._check_inputs()
+                self._closed_ns = answer.closed_ns
                 if self._runner is not None:
+                    self._runner.learn_closed(answer.closed_ns)
                     self._runner.learn_rewinds(answer, asked_s)
                 self._has_command.set()
                 self._was_answered.set()

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Self
 import msgspec
 
 from meshfold_core.concurrency.scope import Scope
-from meshfold_core.errors import MeshfoldError
+from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
@@ -35,6 +35,7 @@ from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.closed_periods import DifferencePage, ListDifferences
 from meshfold_mesh.protocol.consumers import (
     ConsumerCommand,
     ConsumerKind,
@@ -296,7 +297,27 @@ class TaskRunner(ABC):
         """
         return
 
+    def learn_closed(self, closed_ns: int) -> None:
+        """Take the time before which an operator has closed its results. It is 0 if none has."""
+        return
+
+    async def differences(self, asked: ListDifferences) -> DifferencePage:
+        """Return the next differences in its closed period, or none if that takes some more seconds.
+
+        :raises WiringError: if it has no results, or is rebuilding its state
+        :raises MeshfoldError: the same as for `Node.history`
+        """
+        raise WiringError(
+            f"{asked.name} is a {self.definition.kind}, which has no results to compare",
+            fix="name the pipeline that computes its input",
+            item=asked.name,
+        )
+
     # Reports
+
+    def repair_state(self) -> dict[str, int]:
+        """Return the entries of `RunningTask.counters` about its closed period and its pending repairs."""
+        return {}
 
     @abstractmethod
     def offset(self) -> ReaderOffset:

@@ -750,6 +750,7 @@ class Node:
         outputs: Iterable[Route[Any]] | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
+        closed_after: EventDuration | None = None,
     ) -> Callable[[Build], Consumer]:
         """Run several pipelines or actors as one consumer with one checkpoint: `@node.pipeline("alarms")`.
 
@@ -801,6 +802,8 @@ class Node:
             to 60 seconds
         :param state_bytes: with failover, the maximum saved size of a partition's state, at least 1 MiB.
             Defaults to 32 MiB. A state takes up to about four times its size at the broker
+        :param closed_after: the age from which on a result is no longer corrected, such as `"35d"`. With
+            `"0s"`, no result is. By default, results are corrected for as long as their input is stored
         :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
             failover, `runs` the name
         :raises WiringError: if an option is invalid; if the name is already in use on this node; if the
@@ -822,6 +825,7 @@ class Node:
             lease=lease,
             state_bytes=state_bytes,
             key_version=key_version,
+            closed_after=closed_after,
         )
 
         def declare(build: Build) -> Consumer:
@@ -835,6 +839,7 @@ class Node:
                 "partitions": partitions,
                 "key_by": key_by,
                 "state_bytes": state_bytes,
+                "closed_after": closed_after,
             }
             if lease != LEASE_S:
                 given["lease"] = lease
@@ -856,6 +861,7 @@ class Node:
         since: Position | None = None,
         lease: Duration = LEASE_S,
         state_bytes: int | None = None,
+        closed_after: EventDuration | None = None,
     ) -> MeshJoinPlan:
         """Choose a strategy for joining two durable routes, as `graph.shapes.plan_join` does for local ones.
 
@@ -873,6 +879,7 @@ class Node:
             partitions=partitions,
             lease=lease,
             state_bytes=state_bytes,
+            closed_after=closed_after,
         )
         start = partial(self._consumers.pipeline, options)
         return MeshJoinPlan(options, left, right, within, start)

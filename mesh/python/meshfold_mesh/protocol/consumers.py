@@ -41,6 +41,7 @@ from meshfold_mesh.protocol.supersessions import (
 from meshfold_mesh.protocol.waiting import ORIGINS_SHOWN_MAX, WaitingOrigin
 
 __all__ = (
+    "CLOSED_NS",
     "CONSUMER_ACCEPT",
     "CONSUMER_CANCEL",
     "CONSUMER_COMMAND",
@@ -86,6 +87,7 @@ __all__ = (
     "ShowTasks",
     "SubmitCommand",
     "SyncTask",
+    "TaskId",
     "TaskPage",
     "TaskProgress",
     "command_name",
@@ -101,6 +103,8 @@ INPUTS_MAX: Final = 64
 OUTPUTS_MAX: Final = 64
 #: The entry of `RunningTask.counters` that is 1 while the task retries its function or its connection.
 RETRYING: Final = "retrying"
+#: The entry of `RunningTask.counters` with the time before which the results of a pipeline are closed.
+CLOSED_NS: Final = "closed_ns"
 #: The field `because` of the error for a pipeline whose results another node publishes.
 SECOND_NODE: Final = "second node"
 
@@ -108,7 +112,7 @@ ConsumerKind: TypeAlias = Literal["handler", "pipeline", "sink", "queue"]
 #: `seek_backward` is a rewind.
 SeekAction: TypeAlias = Literal["skip", "seek_forward", "seek_backward"]
 _Id = Annotated[str, msgspec.Meta(max_length=64)]
-_Task = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9]{1,16}\Z")]
+TaskId = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9]{1,16}\Z")]
 
 
 def command_name(action: str) -> str:
@@ -228,7 +232,7 @@ TASK_PROGRESS: Final = Codec("consumer.progress", TaskProgress)
 
 class _RegisterTaskOfLevel3(ChangeRequest, frozen=True):
     name: ElectionName
-    task: _Task
+    task: TaskId
     kind: ConsumerKind
     #: the fencing token of its lease; 0 without failover
     token: Count
@@ -250,7 +254,7 @@ class SetTasks(ChangeRequest, frozen=True):
     """
 
     name: ElectionName
-    tasks: Annotated[list[_Task], msgspec.Meta(min_length=1, max_length=64)]
+    tasks: Annotated[list[TaskId], msgspec.Meta(min_length=1, max_length=64)]
     #: the fencing token of a lease that the sender holds, which is higher than those of all earlier runs
     token: Count
 
@@ -276,13 +280,11 @@ class PendingQuery(Record, frozen=True):
     """The query `consumer_pending`, for a task of the sender that has no progress to register."""
 
     name: ElectionName
-    task: _Task
+    task: TaskId
     failover: bool
 
 
-class PendingCommand(Record, frozen=True):
-    """The command that a task has not applied yet."""
-
+class _PendingCommandOfLevel3(Record, frozen=True):
     command: ConsumerCommand | None
     #: whether a command will follow when the pipelines upstream have recomputed their results
     awaits_upstream: bool = False
@@ -297,6 +299,13 @@ class PendingCommand(Record, frozen=True):
     recomputing: Recomputing = {}
 
 
+class PendingCommand(_PendingCommandOfLevel3, frozen=True):
+    """The command that a task has not applied yet."""
+
+    #: in a response to `consumer_register`: the time before which an operator has closed its results, or 0
+    closed_ns: Count = 0
+
+
 class ListTasks(Record, frozen=True):
     """The query `consumer_list`: the tasks whose inputs the sender may read, or that it may control."""
 
@@ -306,11 +315,9 @@ class ListTasks(Record, frozen=True):
     after: str = ""
 
 
-class ListedTask(Record, frozen=True):
-    """A task, as it last reported itself to the voters."""
-
+class _ListedTaskOfLevel3(Record, frozen=True):
     name: ElectionName
-    task: _Task
+    task: TaskId
     kind: ConsumerKind
     failover: bool
     #: the node that ran it last. Without failover, that node has the checkpoint on its disk
@@ -328,6 +335,13 @@ class ListedTask(Record, frozen=True):
     is_retired: bool = False
     #: whether `stored` is too low, because the leading voter has fallen behind the stream
     is_voter_behind: bool = False
+
+
+class ListedTask(_ListedTaskOfLevel3, frozen=True):
+    """A task, as it last reported itself to the voters."""
+
+    #: the time before which an operator has closed its results, or 0
+    closed_ns: Count = 0
 
     def lag(self, progress: TaskProgress) -> int | None:
         """Return the number of stored events that are not processed at `progress`, or None if unknown."""
@@ -356,6 +370,11 @@ class TaskPage(Record, frozen=True):
     """One page of tasks. `after` is empty on the last page."""
 
     tasks: Page[ListedTask]
+    after: str
+
+
+class _TaskPageOfLevel3(Record, frozen=True):
+    tasks: Page[_ListedTaskOfLevel3]
     after: str
 
 
@@ -405,7 +424,7 @@ class ShowTasks(Record, frozen=True):
     """The query `consumer_show`, to a node. The node raises `NotLeader` if it runs none of the tasks."""
 
     #: each with the name of its consumer
-    tasks: Annotated[list[tuple[ElectionName, _Task]], msgspec.Meta(max_length=TASKS_SHOWN_MAX)]
+    tasks: Annotated[list[tuple[ElectionName, TaskId]], msgspec.Meta(max_length=TASKS_SHOWN_MAX)]
     #: how many of the first task's newest dead letters to list
     letters: Annotated[int, msgspec.Meta(ge=0, le=LETTERS_SHOWN_MAX)] = 0
     #: list only the dead letter with this id, and its value
@@ -447,7 +466,7 @@ class RunningTask(Record, frozen=True):
     """The current state of a task."""
 
     name: ElectionName
-    task: _Task
+    task: TaskId
     node: Name
     failover: bool
     progress: TaskProgress
@@ -471,14 +490,14 @@ class SyncTask(ChangeRequest, frozen=True):
     """
 
     name: ElectionName
-    task: _Task
+    task: TaskId
 
 
 class ChangeDeadLetters(ChangeRequest, frozen=True):
     """The query `consumer_letters`, to the node of a task."""
 
     name: ElectionName
-    task: _Task
+    task: TaskId
     #: an idempotency key, so that a retried request takes effect only once
     request: Annotated[str, msgspec.Meta(min_length=1, max_length=32)]
     action: Literal["redrive", "discard"]
@@ -490,7 +509,7 @@ class AcceptGaps(ChangeRequest, frozen=True):
     """The query `consumer_accept`: a task is to stop reporting its gaps."""
 
     name: ElectionName
-    task: _Task
+    task: TaskId
     #: an input, which may have placeholders, or an output. Empty: all routes
     route: Name = ""
 
@@ -525,6 +544,8 @@ CONSUMER_REGISTER: Final = Call(
     changes_mesh=True,
     request_since=5,
     earlier_requests=[EarlierShape(FIRST_LEVEL, _RegisterTaskOfLevel3)],
+    response_since=5,
+    earlier_responses=[EarlierShape(FIRST_LEVEL, _PendingCommandOfLevel3)],
     access=Access(
         When("token", OnConsumer("name")),
         UsesStore(Derived("the inputs in `progress`", _inputs_of)),
@@ -540,6 +561,8 @@ CONSUMER_PENDING: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    response_since=5,
+    earlier_responses=[EarlierShape(FIRST_LEVEL, _PendingCommandOfLevel3)],
     access=Access(When("failover", OnConsumer("name")), scope="Without failover, only a task of the sender"),
 )
 CONSUMER_TASKS: Final = Call(
@@ -576,6 +599,8 @@ CONSUMER_LIST: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    response_since=5,
+    earlier_responses=[EarlierShape(FIRST_LEVEL, _TaskPageOfLevel3)],
     access=Access(scope="Only consumers whose inputs the sender may read, or that it may control"),
 )
 CONSUMER_COMMAND: Final = Call(

@@ -111,17 +111,27 @@ def rewind_command(consumer: str, since_ns: int, node: str) -> str:
 def gap_problem(node: str, consumer: str, tasks: Sequence[TaskGaps], *, failover: bool) -> Problem:
     """Return the one warning for the tasks of a consumer. It names the first gap that its command ends."""
     rows = [row for task in tasks for row in task.rows]
-    first = min(rows, key=lambda row: (row.state != "filled", row.cause != DENIED, row.since_ns))
+    first = min(
+        rows,
+        key=lambda row: (row.state != "filled", row.cause != DENIED, row.cause != "closed", row.since_ns),
+    )
     others = {(row.cause, row.route, row.device) for row in rows} - {(first.cause, first.route, first.device)}
     text = f"{node}: the consumer {consumer} has gaps{first.place}: {first.text}"
     if more := len(others) + max(task.omitted for task in tasks):
         text += f" (and {more} more)"
     owner = "" if failover else node
-    if rewinds := [task.rewind_ns for task in tasks if task.rewind_ns is not None]:
+    named = consumer + (f" --node {owner}" if owner else "")
+    accept = f"meshfold consumer accept-loss {named}"
+    rewinds = [task.rewind_ns for task in tasks if task.rewind_ns is not None]
+    if first.cause == "closed":
+        fix = f"to list the differences, run `meshfold consumer differences {named}`"
+        if rewinds:
+            fix += f"; to reopen the period, run `{rewind_command(consumer, min(rewinds), owner)}`"
+        fix += f"; to keep it closed and end this warning, run `{accept}`"
+    elif rewinds:
         fix = f"to recompute the results, run `{rewind_command(consumer, min(rewinds), owner)}`"
         if first.cause == DENIED:
             fix = f"add `reads_since` to its role and apply the rules, and then, {fix}"
     else:
-        command = f"meshfold consumer accept-loss {consumer}" + (f" --node {owner}" if owner else "")
-        fix = f"to accept the loss, run `{command}`"
+        fix = f"to accept the loss, run `{accept}`"
     return Problem(ProblemKind.TASKS, node, f"{consumer} gaps", text, fix, "warning")

@@ -10,7 +10,6 @@ import typer
 from msgspec.structs import replace
 
 from meshfold_core.errors import ConfigError
-from meshfold_core.history.gap import time_text
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import ExitCode
@@ -27,10 +26,12 @@ from meshfold_mesh.protocol.consumers import (
     command_name,
     task_label,
 )
-from meshfold_mesh.protocol.gaps import rewind_command
+from meshfold_mesh.protocol.gaps import rewind_command, time_text
 from meshfold_ops.cli.confirmation import Yes, confirm
+from meshfold_ops.cli.difference_table import difference_lines
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.positions import position_option
+from meshfold_ops.lookup.closed_periods import Differences, close_period, list_differences
 from meshfold_ops.lookup.consumers import (
     ConsumerRow,
     accept_gaps,
@@ -128,6 +129,8 @@ def _letter_lines(letter: DeadLetterRow) -> list[str]:
 
 def _details(rows: list[ConsumerRow]) -> list[str]:
     lines = [*_table(rows), f"reads {', '.join(rows[0].routes)}"]
+    if closed_ns := max(row.closed_until_ns or 0 for row in rows):
+        lines.append(f"its results before {time_text(closed_ns)} are closed")
     for row in rows:
         label = task_label(row.name, row.task)
         if counters := ", ".join(f"{what} {count}" for what, count in row.counters.items() if count):
@@ -182,7 +185,8 @@ def show(
 ) -> None:
     """Show a consumer, with its most recent dead letters and their errors.
 
-    It also lists the gaps in its input by device, and the origins that its results are waiting for.
+    It also lists the gaps in its input by device, the origins that its results are waiting for, its closed
+    period and its pending repairs.
 
     Exits with 1 if `--event` is not one of its dead letters.
 
@@ -355,9 +359,7 @@ def _downstream_lines(downstream: Downstream) -> list[str]:
         elif other.kind == "sink":
             lines.append(f"{what} replaces the superseded results")
         else:
-            expired = (
-                f"; it keeps the results of its expired input, until {time_text(other.expired_ns)[:19]}Z"
-            )
+            expired = f"; it keeps the results of its expired input, until {time_text(other.expired_ns)}"
             lines.append(f"{what} is rewound afterwards{expired * bool(other.expired_ns)}")
     lines += [f"further consumers that are not listed: {downstream.omitted}"] * bool(downstream.omitted)
     lines += [
@@ -393,6 +395,8 @@ def _seek(
             downstream = await downstream_of(client, tasks, action)
             warning = _replay_warning(_whole_consumer(tasks), downstream)
             effects += ["its new results supersede the earlier ones"] * (tasks[0].kind == "pipeline")
+            if (since_ns or 0) < (closed_ns := tasks[0].closed_ns):
+                effects.append(f"it reopens results that are closed until {time_text(closed_ns)}")
         elif action == "seek_forward" and any(task.progress.is_recomputing for task in tasks):
             warning = "the results that it has not recomputed yet stay missing until you rewind it again"
         elif action == "seek_forward" and since_ns is not None:
@@ -465,9 +469,9 @@ def skip(
     _seek(call, name, node, "skip", None, event)
 
 
-def _event_time_ns(text: str, end: Literal["first", "now"], option: str) -> int | None:
+def _event_time_ns(text: str, end: Literal["first", "now"] | None, option: str) -> int | None:
     """Return the event time of an option, or None for that end of the input."""
-    time_ns = position_option(text, (end, "time"), option).event_time_ns
+    time_ns = position_option(text, ("time",) if end is None else (end, "time"), option).event_time_ns
     if time_ns is not None and not 0 <= time_ns <= time.time_ns():
         raise ConfigError(
             f"{option} {text} is in the future or before 1970", fix="check its time zone", item=option
@@ -516,6 +520,8 @@ def rewind(
     rewound in order, and PostgreSQL sinks replace the superseded rows. Without `--yes`, the command only
     reports its effect, whether input has expired, and which consumers it can and cannot correct.
 
+    It reopens the closed period of this consumer from `--since` on, but none downstream.
+
     A stopped consumer applies the command when it next starts. A consumer that is rejected, or cannot read
     its checkpoint, discards the state that it cannot restore.
 
@@ -523,6 +529,65 @@ def rewind(
     """
     since_ns = _event_time_ns(since, "first", "--since")
     _seek(call, name, node, "seek_backward", since_ns, effect=f"{name} will process events again", yes=yes)
+
+
+@app.command()
+@on_mesh
+def close(
+    call: Invocation,
+    name: Name,
+    until: Annotated[str, typer.Option("--until", description=f"the end of the period: {_TIME_HELP}")],
+    node: OfNode = "",
+) -> None:
+    """Stop correcting the results of a pipeline from before a time.
+
+    Late input and corrections then leave them as they are, and `meshfold consumer differences` lists what
+    would have changed. The time never moves back: only `meshfold consumer rewind` reopens a period. A stopped
+    consumer learns of it when it next starts.
+
+    Example: meshfold consumer close bills --until 2026-02-01
+    """
+    until_ns = _event_time_ns(until, None, "--until") or 0
+
+    async def operation(client: Node) -> tuple[int, bool]:
+        return await close_period(client, await find_consumer(client, name, node), until_ns)
+
+    closed_ns, is_done = call.run(operation)
+    line = f"the results of {name} before {time_text(closed_ns)} are closed"
+    line += " already; only a rewind moves that time back" * (closed_ns > until_ns)
+    lines = [line, *[f"{name} applies that as soon as it runs and reaches a voter"] * (not is_done)]
+    call.emit({"name": name, "closed_until_ns": closed_ns, "done": is_done}, lambda _: lines)
+
+
+@app.command()
+@on_mesh
+def differences(
+    call: Invocation,
+    name: Name,
+    since: Annotated[str, typer.Option("--since", description=f"`first`, or {_TIME_HELP}")] = "first",
+    until: Annotated[str, typer.Option("--until", description=f"`now`, or {_TIME_HELP}")] = "now",
+    node: OfNode = "",
+) -> None:
+    """List the closed results that differ from their stored input.
+
+    The running pipeline recomputes them, and publishes nothing. Each line has the stored and the recomputed
+    value, if you may read the output. Exits with 1 if the list is cut, or if some results could not be
+    compared.
+
+    Example: meshfold consumer differences bills --since 2026-01-01
+    """
+    since_ns = _event_time_ns(since, "first", "--since") or 0
+    until_ns = _event_time_ns(until, "now", "--until")
+    if until_ns is not None and until_ns <= since_ns:
+        raise ConfigError("--until is not after --since", fix="swap them", item="--until")
+
+    async def operation(client: Node) -> Differences:
+        return await list_differences(client, await find_consumer(client, name, node), since_ns, until_ns)
+
+    found = call.run(operation)
+    call.emit(msgspec.to_builtins(found), lambda _: difference_lines(found))
+    is_incomplete = found.cut_before_ns is not None or found.unchecked or found.unchecked_routes
+    raise typer.Exit(ExitCode.DOES_NOT_HOLD if is_incomplete else ExitCode.HOLDS)
 
 
 @app.command()

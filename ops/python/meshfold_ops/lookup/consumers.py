@@ -12,6 +12,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, GrantDenied, MeshfoldError, NotLeader, TransportTimeout
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.consumers import (
+    CLOSED_NS,
     CONSUMER_ACCEPT,
     CONSUMER_COMMAND,
     CONSUMER_LETTERS,
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 from meshfold_mesh.protocol.supersessions import Downstream
 
 __all__ = (
+    "NOT_RUNNING",
     "QUERY_TIMEOUT_S",
     "ConsumerRow",
     "accept_gaps",
@@ -67,7 +69,7 @@ QUERY_TIMEOUT_S = 8.0
 PAGES_MAX = 1024
 CONCURRENT_QUERIES = 64
 #: The errors that a query raises if the node is not running the task.
-_NOT_RUNNING = (TransportTimeout, ConfigError, NotLeader)
+NOT_RUNNING = (TransportTimeout, ConfigError, NotLeader)
 
 
 class ConsumerRow(msgspec.Struct, kw_only=True):
@@ -98,6 +100,8 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     lost: int
     #: the command that it has not applied yet
     pending: str | None
+    #: the time before which its results are closed. For a stopped task, only that of `consumer close`
+    closed_until_ns: int | None = None
     #: these are empty unless it runs
     counters: dict[str, int]
     queue: QueueDetails | None
@@ -171,7 +175,7 @@ async def _show_task(node: Node, task: ListedTask, event: str, silent: set[str])
     query = ShowTasks([(task.name, task.task)], LETTERS_SHOWN_MAX, event)
     try:
         response = await node.admin.query(CONSUMER_SHOW, query, node=task.node)
-    except _NOT_RUNNING as error:
+    except NOT_RUNNING as error:
         if _is_silence(error):
             silent.add(task.node)
         return None
@@ -239,7 +243,8 @@ async def consumer_rows(
             missed=own.missed,
             lost=sum(count.lost for count in task.stored),
             pending=None if task.command is None else command_name(task.command.action),
-            counters={} if state is None else state.counters,
+            closed_until_ns=max(task.closed_ns, state.counters.get(CLOSED_NS, 0) if state else 0) or None,
+            counters={} if state is None else {k: n for k, n in state.counters.items() if k != CLOSED_NS},
             queue=None if state is None else state.queue,
             dead_letters=[] if state is None else state.letters,
             waiting_for=[] if state is None else state.waiting_for,
@@ -267,7 +272,7 @@ async def change_letters(
                 )
             request = ChangeDeadLetters(task.name, task.task, secrets.token_hex(8), action, events)
             return await node.admin.query(CONSUMER_LETTERS, request, node=task.node)
-        except _NOT_RUNNING as error:
+        except NOT_RUNNING as error:
             where = "a node that declares it" if task.failover else f"its program on {task.node}"
             raise ConfigError(
                 f"the consumer {task.name} does not run, or does not respond ({error.what})",
@@ -336,7 +341,7 @@ async def submit_command(
     turns = asyncio.Semaphore(CONCURRENT_QUERIES)
 
     async def sync(task: ListedTask, *ignored: type[MeshfoldError]) -> CommandResult | None:
-        with contextlib.suppress(*_NOT_RUNNING, *ignored):
+        with contextlib.suppress(*NOT_RUNNING, *ignored):
             async with turns:
                 result = await node.admin.query(CONSUMER_SYNC, SyncTask(task.name, task.task), node=task.node)
             return result if result.id == command.id else None

@@ -1,7 +1,8 @@
 """`CheckpointStore`: reads the input and the output of a task as of one of its checkpoints."""
 
+import copy
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from meshfold_core.history.gap import Gap as HistoryGap
 from meshfold_core.model.address import Address
@@ -61,6 +62,7 @@ class CheckpointStore:
 
     def __init__(self, context: RunContext, state: TaskGraph, offset: ReaderOffset, until_ns: int) -> None:
         self._until_ns = until_ns
+        self._has_others = False
         self._context = context
         self._state = state
         self._offset = offset.copy()
@@ -68,6 +70,13 @@ class CheckpointStore:
         self._numbers: Mapping[str, int] = dict(state.head.numbers)
         #: The task has not read what was stored before this time, or has skipped something of it.
         self._start_ns = max(offset.since_ns or 0, state.head.first_offset.stream_offset.time_ns)
+
+    def for_comparison(self, until_ns: int) -> Self:
+        """Return a store for the results up to another time, which has those of all producers."""
+        store = copy.copy(self)
+        store._until_ns = until_ns
+        store._has_others = True
+        return store
 
     async def _read(
         self, route: Route[Any], selected: Range, select: _Select, *, replaced: bool = False
@@ -157,7 +166,7 @@ class CheckpointStore:
 
         def select(batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
             if batch.producer != producer:
-                return []
+                return events if self._has_others else []
             return (
                 [own for own in events if own.seq <= last]
                 if batch.incarnation == self._incarnation

@@ -9,7 +9,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.registry import Taint
 
-__all__ = ("Change", "changes_between", "is_partial", "with_earlier_versions")
+__all__ = ("Change", "changes_between", "has_same_value", "is_partial", "with_earlier_versions")
 
 #: Sums in another order differ by less than this share.
 TOLERANCE: Final = 1e-9
@@ -55,7 +55,8 @@ def _are_close(first: object, second: object) -> bool:
     return first == second
 
 
-def _has_same_value(stored: Event[Any], result: Event[Any]) -> bool:
+def has_same_value(stored: Event[Any], result: Event[Any]) -> bool:
+    """Return whether two results differ at most by the rounding of floats."""
     if stored.payload == result.payload:
         return stored.payload_reference == result.payload_reference or stored.payload is not None
     schema = stored.route.schema
@@ -80,7 +81,7 @@ def _pairs(
     left = sorted((event for equal in by_payload.values() for event in equal), key=lambda event: event.seq)
     changed: list[Event[Any]] = []
     for result in others:
-        place = next((at for at, event in enumerate(left[:64]) if _has_same_value(event, result)), None)
+        place = next((at for at, event in enumerate(left[:64]) if has_same_value(event, result)), None)
         if place is None:
             changed.append(result)
         else:
@@ -105,7 +106,7 @@ def changes_between(stored: Iterable[Event[Any]], results: Iterable[Event[Any]])
                 yield Change("withdrawal", before, before)
             elif before.provisional:
                 yield Change("final", after, before)
-            elif is_partial(before) != is_partial(after) or not _has_same_value(before, after):
+            elif is_partial(before) != is_partial(after) or not has_same_value(before, after):
                 yield Change("replacement", after, before)
 
 

@@ -62,6 +62,13 @@ class RepairRunner:
         #: whether the graph has had input since that check
         self.has_news = True
         self._error = ""
+        #: whether the voters have said if a period was closed while the task did not run
+        self.knows_closed_time = False
+
+    @property
+    def _is_local(self) -> bool:
+        spec = self._state.spec
+        return all(route.local for route in (*spec.inputs, *spec.reported_outputs))
 
     @property
     def _is_replaying(self) -> bool:
@@ -70,9 +77,7 @@ class RepairRunner:
     @property
     def is_prompt(self) -> bool:
         """Whether a repair could begin now, and would find the store."""
-        spec = self._state.spec
-        is_local = all(route.local for route in (*spec.inputs, *spec.reported_outputs))
-        is_online = is_local or self._context.log.policy_sync.hears_voters
+        is_online = self._is_local or (self.knows_closed_time and self._context.log.policy_sync.hears_voters)
         return is_online and not (self._is_replaying or self._error)
 
     def check(self) -> float | None:
@@ -92,7 +97,7 @@ class RepairRunner:
     @property
     def due_s(self) -> float:
         """The seconds after which a checkpoint is needed, or infinity."""
-        if not self._repairs.invalid or self._is_replaying:
+        if not self._repairs.invalid or self._is_replaying or not (self.knows_closed_time or self._is_local):
             return math.inf
         due_s = self._repairs.due_s
         return due_s if self._repairs.invalid.taken else max(due_s, self._free_s - self._now())
@@ -139,6 +144,10 @@ class RepairRunner:
 
     def _end(self, plan: Plan, outcome: Outcome) -> None:
         state = self._state
+        if self._repairs.past.closed_ns > max(plan.closed_ns, plan.results.since_ns):
+            # Its period was closed meanwhile.
+            self._repairs.give_up(0)
+            return
         is_last = not outcome.may_return or self._repairs.invalid.taken[0].attempts > len(RETRIES_NS)
         for event, reason in outcome.failures:
             state.task.add_dead_letter(event, event.route.schema.description, reason)

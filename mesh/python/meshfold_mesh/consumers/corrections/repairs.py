@@ -27,7 +27,7 @@ from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.corrections.difference import Change
 from meshfold_mesh.consumers.corrections.invalid_ranges import RANGES_MAX, Invalid, InvalidRanges, State
 from meshfold_mesh.consumers.corrections.past import Past
-from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, LAST_NS, Keys, Range, key_text
+from meshfold_mesh.consumers.corrections.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, key_text
 from meshfold_mesh.consumers.corrections.reach import Reach
 from meshfold_mesh.consumers.corrections.repair import FinalTimes, Outcome, Plan
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
@@ -136,6 +136,14 @@ class Repairs:
             for address, (_, reach) in self._outputs.items():
                 if (keys := reach.keys_of(route, cause.keys)) is not None:
                     self._add_cause(address, cause._replace(keys=keys), producer, at_input=True)
+
+    def check_closed(self, since_ns: int) -> None:
+        """Have the closed results from a time on compared with their input, which has changed."""
+        results = Range(ALL_KEYS, max(since_ns, self.past.start_ns, 0), self.closed_ns - 1)
+        for address, (_, reach) in self._outputs.items():
+            if reach.outcome == "recomputed" and results.since_ns <= results.until_ns:
+                now_ns = self._now_ns()
+                self.invalid.add(Invalid(address, results, results.until_ns, b"", now_ns), now_ns)
 
     def collect(self) -> None:
         """Record what the stages have found."""

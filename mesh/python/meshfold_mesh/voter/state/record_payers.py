@@ -47,6 +47,7 @@ RECORD_KINDS: Final = {
     "durable/cut_offs/": RecordKind(Payer.PARENT, "one for each writer of a durable route"),
     "durable/recomputing/": RecordKind(Payer.PARENT, "one for each mirror"),
     "durable/command/": RecordKind(Payer.PARENT, "one for each task"),
+    "durable/closed/": RecordKind(Payer.PARENT, "one for each pipeline"),
     "durable/usage/": RecordKind(Payer.PARENT, "one for each durable route"),
     "durable/earlier_usage/": RecordKind(Payer.PARENT, "one for each durable route"),
     "durable/purged/": RecordKind(Payer.ADMINISTRATOR, "one for each writer of a purged route; the newest"),

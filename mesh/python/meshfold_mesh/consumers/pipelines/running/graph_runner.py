@@ -21,6 +21,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.commit_interval import CommitInterval
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts
+from meshfold_mesh.consumers.corrections.difference_lists import DifferenceLists
 from meshfold_mesh.consumers.corrections.repair_runner import RepairRunner
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.denied_input import DeniedInput
@@ -37,7 +38,8 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.durable import ProducerId, ReaderOffset
-from meshfold_mesh.protocol.consumers import ConsumerCommand, QueueDetails, TaskProgress
+from meshfold_mesh.protocol.closed_periods import DifferencePage, ListDifferences
+from meshfold_mesh.protocol.consumers import CLOSED_NS, ConsumerCommand, QueueDetails, TaskProgress
 from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.supersessions import NEVER
@@ -111,6 +113,7 @@ class GraphRunner(TaskRunner):
             self._wake.set,
             lambda: inputs.revisions.has_backlog,
         )
+        self._differences = DifferenceLists(context, graph, checkpoints, self.commit)
         inputs.superseded.on_skipped = lambda state: self.request_report(state)
         self._committed_letters = len(graph.dead)
         self.totals = context.totals(graph.spec.name.task)
@@ -156,6 +159,26 @@ class GraphRunner(TaskRunner):
         """See `TaskRunner.gauges`."""
         return self.task.gauges() | self._repairs.gauges()
 
+    def repair_state(self) -> dict[str, int]:
+        """See `TaskRunner.repair_state`."""
+        values = self._repairs.gauges() | {CLOSED_NS: self.state.repairs.closed_ns}
+        return {name: value for name, value in values.items() if value > 0}
+
+    def learn_closed(self, closed_ns: int) -> None:
+        """See `TaskRunner.learn_closed`."""
+        past = self.state.repairs.past
+        self._repairs.knows_closed_time = True
+        self._wake.set()
+        if closed_ns > max(0, past.closed_ns):
+            past.closed_ns = closed_ns
+            self._commit_now()
+
+    async def differences(self, asked: ListDifferences) -> DifferencePage:
+        """See `TaskRunner.differences`."""
+        if self.spec.kind != "pipeline":
+            return await super().differences(asked)
+        return await self._differences.page(asked)
+
     def flow(self, node: str) -> list[FlowRow]:
         """See `TaskRunner.flow`."""
         return self.totals.flow(self.inputs.flow(node), self.counters.get("missed", 0))
@@ -186,6 +209,7 @@ class GraphRunner(TaskRunner):
             )
         finally:
             self._ended = True
+            self._differences.close()
             untrack()
             for waiter in self._waiting:
                 if not waiter.done():
@@ -608,6 +632,8 @@ class GraphRunner(TaskRunner):
         )
         if not self._steps.has_stopped:
             self._repairs.begin(offset)
+            if offset is not None and not self.inputs.revisions.has_backlog:
+                self._differences.capture(offset)
         parts |= self.state.repairs.parts
         size_bytes = saved.size_with(parts)
         self._size_limit.record_capture(own, size_bytes)

@@ -261,6 +261,7 @@ class Rewinder:
 
     def _seek_backward(self, command: ConsumerCommand) -> None:
         state = self._state
+        state.start_repairs()
         awaited = self._awaited(command.expired_ns)
         state.clear("state")
         asked_ns = NEVER if command.is_downstream else command.time_ns or 0
@@ -279,6 +280,13 @@ class Rewinder:
         """Return the time from which results change, because the new state lacks the superseded inputs."""
         outdated_ns = self._inputs.superseded.apply()
         changed_ns = outdated_ns - lookahead_ns(self._state.graph) if outdated_ns < NEVER else asked_ns
+        repairs = self._state.repairs
+        # With `closed_after="0s"`, it is only rewinds that correct results.
+        closed_ns = repairs.closed_ns if repairs.closed_after_ns else repairs.past.closed_ns
+        if changed_ns < min(asked_ns, closed_ns):
+            repairs.check_closed(changed_ns)
+            # `_recomputable` rounds down.
+            changed_ns = closed_ns + -closed_ns % 10**6
         since_ns = min(asked_ns, changed_ns)
         return max(since_ns, self._start_ns) if command.is_downstream else since_ns
 

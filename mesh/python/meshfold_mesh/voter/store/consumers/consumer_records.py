@@ -36,6 +36,7 @@ from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.access import StoredObject
 from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.closed_periods import CONSUMER_CLOSE, ClosedPeriod, ClosePeriod
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
     CONSUMER_COMMAND,
@@ -48,7 +49,6 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_UNREGISTER,
     TASK_PROGRESS,
     ConsumerCommand,
-    ConsumerKind,
     ConsumerName,
     FindProducer,
     InputCount,
@@ -90,6 +90,8 @@ from meshfold_mesh.voter.store.catalog.store_catalog import (
     TaskRecord,
     task_key,
 )
+from meshfold_mesh.voter.store.consumers.closed_times import ClosedTimes
+from meshfold_mesh.voter.store.consumers.command_checks import require_closable, require_support
 from meshfold_mesh.voter.store.consumers.downstream import ConsumerKey, ConsumerTopology
 from meshfold_mesh.voter.store.consumers.sole_pipelines import SolePipelines
 from meshfold_mesh.voter.store.consumers.supersession_records import SupersessionRecords
@@ -164,6 +166,8 @@ class ConsumerRecords:
         self._request_work = request_work
         self._changing_commands = asyncio.Lock()
         self._sole = SolePipelines(trust, log, catalog)
+        self._closed = ClosedTimes(log)
+        handlers.serve(CONSUMER_CLOSE, self._close, lookup=self._lookup)
         handlers.serve(CONSUMER_REGISTER, self._register)
         handlers.serve(CONSUMER_PENDING, self._pending)
         handlers.serve(CONSUMER_TASKS, self._set_tasks)
@@ -252,8 +256,10 @@ class ConsumerRecords:
                 await self._remove_invented(record)
             command = self._command(key)
             if command is not None and command.id == record.progress.command.id:
+                await self._closed.record_applied(key, command)
                 await self._log.delete(COMMANDS + key)
                 command = None
+            closed_ns = self._closed.of(key, command)
         if record.may_supersede or was_rewound:
             # Other sites learn of a rewind before its first result, and of its end after the last one.
             for address in self._catalog.outputs(record):
@@ -266,7 +272,9 @@ class ConsumerRecords:
             for text, producers in (self.recomputing() if is_deleting else {}).items()
             if any(route.covers(parse_address(text)) for route in inputs)
         }
-        answer = PendingCommand(None, supersessions=supersessions, recomputing=recomputing)
+        answer = PendingCommand(
+            None, supersessions=supersessions, recomputing=recomputing, closed_ns=closed_ns
+        )
         if command is not None and not command.is_forward:
             if await self._awaits_upstream(sender, record, command):
                 return msgspec.structs.replace(answer, awaits_upstream=True)
@@ -506,6 +514,8 @@ class ConsumerRecords:
                     await self._log.put(TASKS + key, TASK_RECORD.encode(record))
                 if (command := next(filter(None, map(self._command, earlier)), None)) is not None:
                     await self._log.put(COMMANDS + key, _COMMAND.encode(command))
+            places = task_key(name, sender.name, ""), task_key(name, "", "")
+            await self._closed.move(*(reversed(places) if to_disk else places))
             for key, value in earlier.items():
                 await self._remove(key, TASK_RECORD.decode(value), token if to_disk else 0)
         return NOTHING
@@ -584,6 +594,7 @@ class ConsumerRecords:
             may_fail_over=self._may_fail_over(record),
             is_retired=self._is_retired(record),
             is_voter_behind=any(map(self._is_behind, record.routes)),
+            closed_ns=self._closed.of(key),
         )
 
     def _may_fail_over(self, record: TaskRecord) -> bool:
@@ -605,8 +616,8 @@ class ConsumerRecords:
                 return ProducingTask(record.node, record.node_id, task)
         return ProducingTask()
 
-    async def _lookup(self, query: SubmitCommand | ConsumerName) -> StoredObject:
-        consumer = query.consumer if isinstance(query, SubmitCommand) else query
+    async def _lookup(self, query: SubmitCommand | ClosePeriod | ConsumerName) -> StoredObject:
+        consumer = query if isinstance(query, ConsumerName) else query.consumer
         if not consumer.node:
             return StoredObject(has_failover=True)
         return StoredObject(_inputs_of(await self._tasks_of(consumer)), unknown=_unknown(consumer))
@@ -644,7 +655,7 @@ class ConsumerRecords:
             )
         async with self._changing_commands:
             for key, record in readers.items():
-                _require_support(record.kind, query)
+                require_support(record.kind, query)
                 waiting = self._command(key)
                 if waiting and waiting.id != query.id and not (waiting.is_downstream and is_backward):
                     raise WiringError(
@@ -732,6 +743,13 @@ class ConsumerRecords:
         replaced = self._command(key)
         return msgspec.structs.replace(command, follows_upstream=bool(replaced and replaced.follows_upstream))
 
+    async def _close(self, sender: Identity, query: ClosePeriod) -> ClosedPeriod:
+        records = await self._controlled(sender, query.consumer, "close")
+        async with self._changing_commands:
+            tasks = [(own, self._command(key)) for key, own in records.items() if not own.is_removed]
+            require_closable(query, tasks)
+            return ClosedPeriod(await self._closed.close(next(iter(records)), query.until_ns))
+
     async def _cancel(self, sender: Identity, query: ConsumerName) -> Empty:
         records = await self._controlled(sender, query, "cancel the command of")
         async with self._changing_commands:
@@ -743,6 +761,7 @@ class ConsumerRecords:
         forgotten = await self._controlled(sender, query, "unregister")
         moved = [key for key, value in (await self._values(f"{query.name} ")).items() if _has_moved(value)]
         for key in dict.fromkeys([*forgotten, *moved]):
+            await self._closed.remove(key)
             await self._log.delete(COMMANDS + key)
             await self._log.delete(TASKS + key)
         return NOTHING
@@ -768,23 +787,3 @@ def _count(passed: InputCount, state: RouteState) -> InputCount:
         lost=state.lost_events,
         partition=passed.partition,
     )
-
-
-def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
-    name = query.consumer.name
-    if kind == "queue" and query.event:
-        fix = f"remove the job with `meshfold queue cancel {name} --job ID`"
-        raise WiringError(f"{name} is a queue, whose jobs have no order", fix=fix, item=name)
-    if kind == "queue" and query.action == "seek_backward":
-        raise WiringError(
-            f"{name} is a queue, so it cannot rewind: its workers may hold jobs that it would deliver again",
-            fix="empty it with `meshfold queue purge`, or declare it under a new name with since=",
-            item=name,
-        )
-    if kind == "pipeline" and query.event:
-        raise WiringError(
-            f"{name} is a pipeline, which cannot skip a single event",
-            fix="an event that fails becomes a dead letter after its retries; to skip a backlog,"
-            " run `meshfold consumer seek`",
-            item=name,
-        )
