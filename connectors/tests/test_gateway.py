@@ -41,6 +41,7 @@ def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> 
         ('table = "totals"', 'table = { "$file" = "database" }', "cannot be a secret"),
         ('config.table = "totals"', "", "config.table is missing"),
         ("config.topics", "config.topic", "did you mean topics"),
+        ("connections = ", 'closed_after = "long"\nconnections = ', "closed_after cannot be 'long'"),
         ("connections = ", 'since = "soon"\nconnections = ', "since='soon' is not a valid position"),
         ("connections = ", "retry = { time = 1 }\nconnections = ", "retry is not valid"),
         ('name = "line-7"', 'name = "history"', "would both run as the consumer"),

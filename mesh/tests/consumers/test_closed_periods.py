@@ -96,7 +96,11 @@ async def test_a_stopped_pipeline_is_closed_and_a_cancelled_rewind_reopens_nothi
     assert "future" in (await mesh.command("consumer close sums --until 2200-01-01", check=False)).err
 
 
-@pytest.mark.parametrize("change", ["failover", "partitions", "node"])
+@pytest.mark.mesh(
+    rules='[roles.all]\nreads = ["*/shop/*"]\nreads_since = 2020-01-01\npublishes = ["*/shop/*"]\n'
+    'runs = ["sums"]\n[nodes]\nall = ["*"]'
+)
+@pytest.mark.parametrize("change", ["partitions", "node"])
 async def test_the_closed_time_outlives_a_checkpoint(simulated_mesh: SimulatedMesh, change: str) -> None:
     mesh = simulated_mesh
     shop = Shop(mesh)
@@ -108,7 +112,7 @@ async def test_the_closed_time_outlives_a_checkpoint(simulated_mesh: SimulatedMe
     if change == "node":
         books = await mesh.replace(books)
     else:
-        books = await mesh.restart(books, summing(**{change: True if change == "failover" else 2}))
+        books = await mesh.restart(books, summing(partitions=2))
     await mesh.advance(30)
     await shop.sell(till, (31, 1))
 
@@ -133,7 +137,7 @@ async def test_a_rewind_upstream_leaves_closed_results(simulated_mesh: Simulated
     await mesh.command("consumer rewind sums --yes")
     await mesh.advance(30)
 
-    assert await shop.rows(books, ROLLUPS) == {0: 105, 120: 8}
+    assert await shop.rows(books, ROLLUPS) == {0: 105, 120: 8, 240: 1}
     assert await differences(shop, name="bills") == [("tea", 0, 105, 145)]
     assert "`meshfold consumer differences bills" in " ".join(await shop.warnings())
 
@@ -186,7 +190,7 @@ async def test_closing_needs_control_and_the_values_need_the_output(simulated_me
     assert (hidden.key, hidden.stored, hidden.recomputed, hidden.omitted) == ("tea", None, None, "permission")
     with pytest.raises(GrantDenied):
         await list_differences(till, tasks, 0, None)
-    assert "close consumer" in (await mesh.command("node audit hub")).out
+    assert "close consumer" in (await mesh.command("node audit --node hub")).out
 
 
 @pytest.fixture

@@ -89,7 +89,7 @@ class Installation:
             retry=plan.retry,
             since=plan.since,
             failover=plan.failover,
-            closed_after=plan.closed_after,
+            closed_after=plan.document.closed_after,
         )
         self._actors = await asyncio.to_thread(declare, plan.install)
         try:
@@ -170,5 +170,5 @@ async def _serve(node: Node, plan: Plan, on_started: Callable[[], None]) -> None
 
 
 def _actors_of(plan: Plan) -> object:
-    options = plan.retry, plan.since, plan.failover, plan.closed_after
+    options = plan.retry, plan.since, plan.failover, plan.document.closed_after
     return plan.network, plan.bundled, plan.links, plan.routes, options

@@ -175,10 +175,8 @@ class Plan:
         self.since: str | None = None
         with self._at("since"):
             self.since = _since_of(document.since)
-        self.closed_after = document.closed_after
         with self._at("closed_after"):
-            if self.closed_after is not None:
-                event_ns(self.closed_after, "closed_after")
+            event_ns("0s" if document.closed_after is None else document.closed_after, "closed_after")
         if not environment.has_mesh:
             self._require_standalone()
         if self.errors:

@@ -584,9 +584,9 @@ def differences(
     async def operation(client: Node) -> Differences:
         return await list_differences(client, await find_consumer(client, name, node), since_ns, until_ns)
 
-    found = call.run(operation)
-    call.emit(msgspec.to_builtins(found), lambda _: difference_lines(found))
-    is_incomplete = found.cut_before_ns is not None or found.unchecked or found.unchecked_routes
+    listed = call.run(operation)
+    call.emit(msgspec.to_builtins(listed), lambda _: difference_lines(listed))
+    is_incomplete = listed.cut_before_ns is not None or listed.unchecked or listed.unchecked_routes
     raise typer.Exit(ExitCode.DOES_NOT_HOLD if is_incomplete else ExitCode.HOLDS)
 
 

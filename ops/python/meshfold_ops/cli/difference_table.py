@@ -33,24 +33,24 @@ def _cells(row: Difference) -> tuple[str, ...]:
     )
 
 
-def difference_lines(found: Differences) -> list[str]:
+def difference_lines(listed: Differences) -> list[str]:
     """Return a table, and what it lacks."""
-    if found.closed_until_ns is None:
-        return [f"{found.name} has no closed period"]
-    lines = [f"no differences found; the results before {time_text(found.closed_until_ns)} are closed"]
-    if found.differences:
-        table = [_HEADER, *map(_cells, found.differences)]
+    if listed.closed_until_ns is None:
+        return [f"{listed.name} has no closed period"]
+    lines = [f"no differences found; the results before {time_text(listed.closed_until_ns)} are closed"]
+    if listed.differences:
+        table = [_HEADER, *map(_cells, listed.differences)]
         widths = [min(48, max(map(len, column))) for column in zip(*table, strict=True)]
         lines = ["  ".join(map(str.ljust, cells, widths, strict=True)).rstrip() for cells in table]
-    if found.cut_before_ns is not None:
+    if listed.cut_before_ns is not None:
         lines.append(
-            f"the list is cut; for earlier differences, pass --until {time_text(found.cut_before_ns)}"
+            f"the list is cut; for earlier differences, pass --until {time_text(listed.cut_before_ns)}"
         )
-    if found.unchecked:
+    if listed.unchecked:
         lines.append(
-            f"results that were not compared, because events have expired or are lost: {found.unchecked}"
+            f"results that were not compared, because events have expired or are lost: {listed.unchecked}"
         )
     lines += [
-        f"{route} was not compared, because it cannot be recomputed" for route in found.unchecked_routes
+        f"{route} was not compared, because it cannot be recomputed" for route in listed.unchecked_routes
     ]
     return lines

@@ -3,7 +3,7 @@
 A repeat has the `result_id` of a stored final result. Any other result with the key and the time of a stored
 one is published with a taint and a gap, and so is one whose key is new, because it may have been renamed.
 Local input may have been lost with the earlier disk, so the windows that reach back to it are tainted, unless
-they are repeats.
+they are repeats. A closed period gets no further results.
 """
 
 from collections.abc import Sequence
@@ -59,6 +59,8 @@ class ResultRepeats:
         self._reports: dict[str, Report] = {}
         #: whether readers may still wait for a backlog or an origin that only the lost runs knew of
         self.needs_reset = False
+        #: the time before which an operator has closed the results, or 0
+        self.closed_ns = 0
 
     @classmethod
     def of(
@@ -176,6 +178,11 @@ class ResultRepeats:
             if stored and event.result_id is not None and stored.has_result(event.full_key, event.result_id):
                 repeats.add(event.seq)
                 records.keep_result(event.device or "", *span_of(event))
+            elif 0 <= event.time < min(self.closed_ns, earlier.until_ns):
+                repeats.add(event.seq)
+                if not event.provisional:
+                    now_ns = self._context.me.clock.physical.now()[0]
+                    records.add_kept(event.route.text, event.device or "", span_of(event), now_ns, "closed")
             elif not event.provisional and (
                 stored.may_have(event.full_key, event.time)
                 or stored.may_have_renamed(event.full_key, event.time)

@@ -168,6 +168,8 @@ class GraphRunner(TaskRunner):
         """See `TaskRunner.learn_closed`."""
         past = self.state.repairs.past
         self._repairs.knows_closed_time = True
+        if (repeats := self.state.results.repeats) is not None:
+            repeats.closed_ns = closed_ns
         self._wake.set()
         if closed_ns > max(0, past.closed_ns):
             past.closed_ns = closed_ns
