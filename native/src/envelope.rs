@@ -13,8 +13,8 @@ use pyo3::types::{PyDict, PyInt, PyString};
 use crate::convert::{self, id, taint_bits, texts};
 use crate::errors::error;
 use crate::event::Event;
-use crate::event::revisions::replaced;
 use crate::keys::full_key;
+use crate::revisions::replaced;
 use crate::values::instant;
 
 /// The keyword arguments of `publish`. `meshfold_core.model.envelope.Envelope` declares their types.

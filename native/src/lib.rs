@@ -152,11 +152,6 @@ mod meshfold_native {
     #[pymodule_export]
     const HASH_SLOTS: usize = crate::keys::HASH_SLOTS;
     #[pymodule_export]
-    use crate::event::revisions::{
-        as_first_versions, batch_corrections, correction_indices, offer_corrections,
-        publish_revisions, publish_withdrawal, without_revisions,
-    };
-    #[pymodule_export]
     use crate::labels::check_labels;
     #[pymodule_export]
     use crate::lazy::{PayloadPending, forwarded_reference, publish_reference, set_fetcher};
@@ -192,6 +187,11 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::retained::{
         keys_evicted, newest, newest_in_batch, pack_newest, retain, retention_of, unpack_retained,
+    };
+    #[pymodule_export]
+    use crate::revisions::{
+        as_first_versions, batch_corrections, correction_indices, offer_corrections,
+        publish_revisions, publish_withdrawal, without_revisions,
     };
     #[pymodule_export]
     use crate::route::RouteBase;
