@@ -343,7 +343,7 @@ async def test_a_rewind_reaches_back_further_than_an_origin_is_waited_for(
     assert await chain.values(HOURS) == [14, 9, 9]
 
 
-async def test_a_redriven_event_behind_a_final_result_names_the_command_that_corrects_it(
+async def test_a_redriven_event_corrects_the_final_results_downstream(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
@@ -360,16 +360,12 @@ async def test_a_redriven_event_behind_a_final_result_names_the_command_that_cor
     await mesh.restart("w1", app(lambda node: node.pipe(FUEL).map(check).into(MINUTES, name="minutes")))
     await chain.fill(*READINGS)
     broken.clear()
-    assert "meshfold consumer rewind minutes" in (await mesh.command("consumer redrive minutes")).out
+    await mesh.command("consumer redrive minutes")
     await mesh.advance(8)
-    warning = (await mesh.command("status", check=False)).out
-    assert "events were dropped as late" in warning
-    assert "meshfold consumer rewind" in warning
     hours = await chain.panel.history(HOURS)
-    assert [event.value for event in hours if not event.provisional] == [9, 10, 3]
-    assert "late" in {gap.reason for gap in hours.gaps}
-    await chain.rewind()
-    assert await chain.values(HOURS) == [11, 10, 3]
+    assert [event.value for event in hours if not event.provisional] == [11, 10, 3]
+    assert not hours.gaps
+    assert "consumer hours has gaps" not in (await mesh.command("status", check=False)).out
 
 
 async def test_a_replay_from_the_outbox_includes_the_last_progress_report(

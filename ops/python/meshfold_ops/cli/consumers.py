@@ -225,10 +225,7 @@ def _change_letters(
             ),
         ]
     if action == "redrive" and changed.events and is_pipeline:
-        lines.append(
-            "those whose windows are final, here or downstream, count as late: to correct these results, run"
-            f" `meshfold consumer rewind {name}{node and ' --node '}{node} --since TIME`"
-        )
+        lines.append("they correct the results that are final; `meshfold status` names any that they cannot")
     if changed.unusable:
         lines.append(
             f"dead letters that cannot be redriven: {changed.unusable}. Their event or payload is missing,"

@@ -21,6 +21,7 @@ from meshfold_mesh.durable.history.cursor import Cursor
 from meshfold_mesh.durable.history.reader import HistoryReader
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
+from meshfold_mesh.protocol.supersessions import STATE_ID_BYTES
 from meshfold_native import Gap, split_key
 
 __all__ = ("CheckpointStore",)
@@ -163,10 +164,15 @@ class CheckpointStore:
     def _is_published(self, route: Route[Any]) -> _Select:
         producer = self._state.repairs.past.producer
         last = self._numbers.get(route.address, 0)
+        state_id = self._incarnation[:STATE_ID_BYTES]
+        recomputed_ns = self._state.head.recomputed_ns
 
         def select(batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
             if batch.producer != producer:
                 return events if self._has_others else []
+            if not batch.incarnation.startswith(state_id):
+                # The voters may not have heard of the last rewind yet.
+                return [own for own in events if own.time < recomputed_ns]
             return (
                 [own for own in events if own.seq <= last]
                 if batch.incarnation == self._incarnation

@@ -133,7 +133,8 @@ class RepairRunner:
                 self._error = ""
                 self._free_s = self._now() + (self._now() - began_s) * (1 / SHARE - 1)
                 async with self._between_steps:
-                    self._end(plan, outcome)
+                    if self._repairs.invalid.taken:
+                        self._end(plan, outcome)
             self._wake()
 
     def _failed(self, error: MeshfoldError) -> None:

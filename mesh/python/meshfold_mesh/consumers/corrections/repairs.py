@@ -289,6 +289,23 @@ class Repairs:
             )
         return None
 
+    def forget(self, since_ns: int) -> None:
+        """Record that a rewind recomputes the results from a time on. That abandons the present repair."""
+
+        def earlier_part(own: Invalid) -> Invalid | None:
+            rest = own.results._replace(until_ns=min(own.results.until_ns, since_ns - 1))
+            return (
+                replace(own, results=rest, final_ns=min(own.final_ns, rest.until_ns))
+                if rest.since_ns < since_ns
+                else None
+            )
+
+        self.collect()
+        self._ended = None
+        self._changes.clear()
+        self.give_up(0)
+        self.invalid.keep(earlier_part)
+
     def give_up(self, wait_ns: int) -> None:
         """End the present repair without a result. It is tried again."""
         taken = self.invalid.taken

@@ -303,7 +303,7 @@ class TaskGraph:
         return [*live, *self.results.renumbered(corrections)]
 
     def capture(
-        self, parts: SavedParts, offset: ReaderOffset | None, *, whole: bool, is_prompt: bool
+        self, parts: SavedParts, offset: ReaderOffset | None, *, whole: bool, is_prompt: bool = False
     ) -> tuple[SavedParts, list[OutputBatch]]:
         """Return the state, and take the outputs that belong to it.
 

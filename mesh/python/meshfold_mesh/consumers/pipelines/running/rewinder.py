@@ -133,6 +133,7 @@ class Rewinder:
         if not rewind.is_silent:
             state.head.recompute(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
             state.repairs.past.reopen(FIRST_NS if rewind.since_ns is None else rewind.since_ns)
+            state.repairs.forget(FIRST_NS if rewind.since_ns is None else rewind.since_ns)
             has_predecessors = state.results.repeats is not None and self._context.me.predecessors is not None
             state.commands.gaps.recompute(rewind.since_ns or 0, has_predecessors=has_predecessors)
         if any(port.is_output for port in state.spec.remote_ports):
