@@ -56,7 +56,7 @@ def declare_fares(centre: mf.Node) -> Consumer:
         .key_by(borough)
         .tumbling_window("1h", aggregate=mf.sum_(of=mf.field("fare")), idle="1s")
     )
-    return hourly.into(fares, name="fares", retry=mf.Retry(1, backoff="1s"))
+    return hourly.into(fares, name="fares", closed_after="0s", retry=mf.Retry(1, backoff="1s"))
 
 
 async def upload_trips(depots: Mapping[str, mf.Node]) -> int:

@@ -264,14 +264,18 @@ async def test_only_old_readings_wait_for_a_connection(simulated_mesh: Simulated
     assert [end for end, *_ in await store.rows("east")] == [5, 10, 15, 20]
 
 
-async def test_files_in_the_wrong_order_are_reported(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
+async def test_files_in_the_wrong_order_are_counted(simulated_mesh: SimulatedMesh, tmp_path: Path) -> None:
     store = Store(simulated_mesh, tmp_path)
     await store.start()
     await store.measure(range(10, 16))
     await store.measure(range(3))
     await simulated_mesh.advance("15s")
-    (warning,) = (await simulated_mesh.status()).warnings
-    assert "has gaps" in warning and " in store/cold/raw" in warning and "--since" in warning
+    assert not (await simulated_mesh.status()).warnings
+    for key in KEYS:
+        assert [(end, count, is_partial) for end, _, count, is_partial in await store.rows(key)] == [
+            (5, 3, False),
+            (15, 5, False),
+        ]
 
 
 @pytest.mark.soak_variants

@@ -195,7 +195,7 @@ async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter_un
         checked = graph.pipe(NUMBERS).map(lambda number: 1 // 0 if number in broken else number)
         checked.tumbling_window("2s", aggregate=len).into(RESULTS)
 
-    await plant.workers(failover_pipeline(build))
+    await plant.workers(failover_pipeline(build, closed_after="0s"))
     await plant.store([1, 2])
     await mesh.advance(5)
     await plant.store([3])
@@ -224,7 +224,7 @@ async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_
         )
         windows.into(RESULTS)
 
-    await plant.workers(failover_pipeline(build))
+    await plant.workers(failover_pipeline(build, closed_after="0s"))
     await plant.store([1, 5])
     await plant.has([1])
     assert not (await mesh.status()).warnings

@@ -159,7 +159,7 @@ async def test_only_keys_that_are_silent_are_reported_after_an_outage(
 async def test_status_warns_of_events_that_a_window_drops_as_late(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     north, south, office = await mesh.start("north", "south", "office")
-    office.pipe(FEES).tumbling_window("1s", aggregate=mf.sum_()).into(BILLS)
+    office.pipe(FEES).tumbling_window("1s", aggregate=mf.sum_()).into(BILLS, closed_after="0s")
     event = await north.publish(FEES.of("north"), 1)
     await mesh.advance(3)
     await south.publish(FEES.of("south"), 2, time=event.time - 60 * 10**9)

@@ -149,7 +149,7 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
     sums = route("line", "out", "sums", schema=Schema.float(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.bridge.share(level)
-        pipeline = a.pipeline("sums", failover=True, lease=LEASE_S)(
+        pipeline = a.pipeline("sums", failover=True, lease=LEASE_S, closed_after="0s")(
             lambda graph: graph.pipe(level).tumbling_window("10ns", aggregate=sum_()).into(sums)
         )
         await pipeline.ready(WAIT_S)

@@ -65,7 +65,7 @@ async def test_a_result_names_its_late_events_until_a_rewind_counts_them(
 ) -> None:
     taxis = await Taxis.start(simulated_mesh)
     fares = taxis.centre.pipe(FARES).filter(mf.value > 0)
-    fares.tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly")
+    fares.tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly", closed_after="0s")
     await taxis.publish((1, "a", 10), (2, "b", 10), (3, "c", 10), (4, "a", 70))
     await taxis.publish((5, "a", 130), (6, "b", 130), (7, "c", 130))
     await taxis.publish((50, "a", 20), (-1, "a", 21), (60, "b", 20))
@@ -114,7 +114,7 @@ async def test_late_events_are_only_possible_if_a_function_chooses_their_key(
 ) -> None:
     taxis = await Taxis.start(simulated_mesh)
     fares = taxis.centre.pipe(FARES).filter(lambda fare: fare > 0).key_by(lambda fare: str(fare % 2))
-    fares.tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly")
+    fares.tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly", closed_after="0s")
     await taxis.publish((-2, "a", 5), (2, "a", 10), (1, "a", 11), (4, "a", 70))
     await taxis.publish((50, "a", 20))
     results = await taxis.results()
@@ -131,7 +131,7 @@ async def test_late_events_are_only_possible_if_a_function_chooses_their_key(
 async def test_each_input_of_a_union_has_its_own_stages(simulated_mesh: SimulatedMesh) -> None:
     taxis = await Taxis.start(simulated_mesh)
     both = taxis.centre.pipe(FARES).filter(mf.value < 10).union(TIPS).key_by(mf.value % 2)
-    both.tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly")
+    both.tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly", closed_after="0s")
     await taxis.publish((2, "a", 10))
     await taxis.publish((20, "a", 10), (40, "a", 70), route=TIPS)
     await taxis.publish((4, "a", 70))
@@ -150,7 +150,7 @@ async def test_a_result_names_the_keys_for_which_a_table_had_no_row(
     fares = taxis.centre.pipe(FARES)
     by_zone = (mf.value % 10, mf.key)
     known = fares.lookup_join(zones, mf.value[0], key_by=by_zone, missing="drop")
-    known.tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly")
+    known.tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly", closed_after="0s")
     fares.lookup_join(zones, lambda fare, _: fare, key_by=by_zone, missing="none").into(PRICED, name="priced")
     joined = fares.lookup_join(zones, mf.value[0], key_by=by_zone, missing="none").key_by(lambda _: "city")
     joined.tumbling_window("1h", aggregate=mf.sum_()).into(TOTAL, name="total")
@@ -194,7 +194,9 @@ async def test_a_viewer_who_may_not_read_the_input_learns_only_of_the_gap(
     )
     taxis = await Taxis.start(simulated_mesh)
     await simulated_mesh.start("viewer")
-    taxis.centre.pipe(FARES).tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly")
+    taxis.centre.pipe(FARES).tumbling_window("1h", aggregate=mf.sum_()).into(
+        HOURLY, name="hourly", closed_after="0s"
+    )
     await taxis.publish((1, "a", 10), (4, "a", 70))
     await taxis.publish((50, "a", 20))
     result = (await taxis.results())[1]
@@ -206,7 +208,9 @@ async def test_a_viewer_who_may_not_read_the_input_learns_only_of_the_gap(
 
 async def test_a_result_with_too_many_causes_calls_none_of_them_late(simulated_mesh: SimulatedMesh) -> None:
     taxis = await Taxis.start(simulated_mesh)
-    taxis.centre.pipe(FARES).tumbling_window("1h", aggregate=mf.sum_()).into(HOURLY, name="hourly")
+    taxis.centre.pipe(FARES).tumbling_window("1h", aggregate=mf.sum_()).into(
+        HOURLY, name="hourly", closed_after="0s"
+    )
     keys = "".join("aa" + "b" * (1 + number % 2) for number in range(100))
     await taxis.publish(*((1, key, 10) for key in keys), (4, "a", 70))
     await taxis.publish((50, "a", 20))
