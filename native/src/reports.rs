@@ -275,8 +275,10 @@ pub(crate) fn event_gap(
 ) -> PyResult<Vec<u8>> {
     let event = &event.inner;
     let mut gap = gap::Gap::at(cause_of(cause)?, &event.key, event.time);
-    // Two events may have the same key and time.
-    gap.id ^= u64::from_be_bytes(event.incarnation).wrapping_add(event.seq);
+    // Two events may have the same key and time. A stage drops both or neither.
+    if gap.cause != gap::Cause::Dropped {
+        gap.id ^= u64::from_be_bytes(event.incarnation).wrapping_add(event.seq);
+    }
     gap.is_filled = is_filled;
     let entries = vec![(Origin::of_remote(event).id.source, 0, News::Gap(gap))];
     Ok(progress::Report { epoch: 0, entries }.encode())

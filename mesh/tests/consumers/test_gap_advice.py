@@ -59,9 +59,9 @@ async def rows(mesh: SimulatedMesh, route: mf.Route[int], **selection: Any) -> l
     return ["marked" if "STATE_PARTIAL" in own.taints else own.value for own in events if not own.provisional]
 
 
-def billing(kwh: mf.Route[int] = KWH, width: str = "1h") -> Any:
+def billing(kwh: mf.Route[int] = KWH, width: str = "1h", **options: Any) -> Any:
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(kwh).tumbling_window(width, aggregate=mf.sum_()).into(BILLS, name="bills")
+        node.pipe(kwh).tumbling_window(width, aggregate=mf.sum_()).into(BILLS, name="bills", **options)
 
     return "centre", centre
 
@@ -69,7 +69,7 @@ def billing(kwh: mf.Route[int] = KWH, width: str = "1h") -> Any:
 def test_a_late_event_of_a_shared_key_names_its_device_and_a_rewind_counts_it() -> None:
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
         fleet = node.pipe(KWH).key_by(lambda _: "fleet")
-        fleet.tumbling_window("1h", aggregate=mf.sum_()).into(BILLS, name="bills")
+        fleet.tumbling_window("1h", aggregate=mf.sum_()).into(BILLS, name="bills", closed_after="0s")
         node.pipe(BILLS).map(abs).into(CHECKED, name="check")
         node.pipe(CHECKED).tumbling_window("2h", aggregate=mf.sum_()).into(TOTALS, name="totals")
 
@@ -98,7 +98,7 @@ def test_no_rewind_is_suggested_for_the_late_event_of_a_clock_that_was_not_set(
     time_ns: int, verb: str
 ) -> None:
     async def scenario(mesh: SimulatedMesh) -> None:
-        _, site = await mesh.start(billing(), "site-1")
+        _, site = await mesh.start(billing(closed_after="0s"), "site-1")
         async for _ in hours(mesh, range(3)):
             await site.publish(KWH.of(site.name), 10, time=time.time_ns(), until="broker")
         await site.publish(KWH.of(site.name), 5, time=time_ns, until="broker")
@@ -129,10 +129,8 @@ def test_a_gap_names_a_device_that_has_been_offline_since_before_a_restart() -> 
     simulate(scenario, rules=MAY_REPLAY.replace('offline_max = "30d"', 'offline_max = "2d"'), grace="30d")
 
 
-@pytest.mark.parametrize(("returns", "verb"), [(False, "accept-loss"), (True, "rewind")])
-def test_the_retirement_of_the_only_device_does_not_fill_the_gap_of_its_silence(
-    returns: bool, verb: str
-) -> None:
+@pytest.mark.parametrize("returns", [False, True])
+def test_the_retirement_of_the_only_device_does_not_fill_the_gap_of_its_silence(returns: bool) -> None:
     async def scenario(mesh: SimulatedMesh) -> None:
         _, site = await mesh.start(billing(), "site-1")
         await site.publish(KWH.of(site.name), 10, until="broker")
@@ -142,8 +140,9 @@ def test_the_retirement_of_the_only_device_does_not_fill_the_gap_of_its_silence(
             if not returns:
                 mesh.kill(site)
                 await mesh.command("node retire site-1")
-        (finding,) = await findings(mesh)
-        assert await follow(mesh, finding) == verb
+        if not returns:
+            (finding,) = await findings(mesh)
+            assert await follow(mesh, finding) == "accept-loss"
         assert not await findings(mesh)
         assert await rows(mesh, BILLS) == [20 if returns else "marked"]
 
@@ -186,7 +185,7 @@ def test_no_rewind_is_suggested_for_input_that_has_expired(is_late: bool) -> Non
     kwh = KWH.with_options(retention="150m")
 
     async def scenario(mesh: SimulatedMesh) -> None:
-        _, site = await mesh.start(billing(kwh, "2h"), "site-1")
+        _, site = await mesh.start(billing(kwh, "2h", closed_after="0s"), "site-1")
         first_ns = time.time_ns()
         async for hour in hours(mesh, range(10)):
             if hour == 1 and not is_late:
@@ -218,8 +217,9 @@ def test_a_missing_permission_is_named_until_a_rewind_has_it() -> None:
             assert "`reads_since`" in finding.fix and "expired" not in finding.line
             assert await rows(mesh, BILLS) == ["marked"]
             assert await follow(mesh, finding) == "rewind"
+        (finding,) = await findings(mesh)
         await mesh.apply(MAY_REPLAY)
-        await follow(mesh, (await findings(mesh))[0])
+        await follow(mesh, finding)
         assert not await findings(mesh)
         assert await rows(mesh, BILLS) == [30]
 
@@ -228,7 +228,7 @@ def test_a_missing_permission_is_named_until_a_rewind_has_it() -> None:
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("failover", [False, True], ids=["outbox", "store"])
-def test_a_rewind_removes_the_mark_of_a_dead_letter_that_was_redriven_upstream(failover: bool) -> None:
+def test_a_dead_letter_that_is_redriven_upstream_leaves_no_mark(failover: bool) -> None:
     broken = {5}
 
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
@@ -247,8 +247,6 @@ def test_a_rewind_removes_the_mark_of_a_dead_letter_that_was_redriven_upstream(f
         await mesh.advance(3)
         broken.clear()
         await mesh.command("consumer redrive check")
-        (finding,) = await findings(mesh)
-        assert await follow(mesh, finding) == "rewind"
         assert not await findings(mesh)
         assert await rows(mesh, BILLS) == [15]
 
@@ -292,7 +290,7 @@ def test_a_consumer_of_many_devices_has_no_lag_after_a_refill() -> None:
 
 def test_late_events_for_the_results_of_a_replaced_node_stay_reported_after_a_rewind() -> None:
     async def scenario(mesh: SimulatedMesh) -> None:
-        _, site = await mesh.start(billing(), "site-1")
+        _, site = await mesh.start(billing(closed_after="0s"), "site-1")
         times_ns: list[int] = []
         async for hour in hours(mesh, range(5)):
             if hour == 2:
@@ -310,7 +308,7 @@ def test_late_events_for_the_results_of_a_replaced_node_stay_reported_after_a_re
     simulate(scenario, rules=MAY_REPLAY, grace="30d")
 
 
-def test_a_rewind_of_a_window_counts_an_event_that_was_redriven_too_late_upstream() -> None:
+def test_a_window_counts_an_event_that_was_redriven_late_upstream() -> None:
     limit = 100
 
     def checked(value: int) -> int:
@@ -332,7 +330,6 @@ def test_a_rewind_of_a_window_counts_an_event_that_was_redriven_too_late_upstrea
         await mesh.advance(20)
         limit = 1000
         await mesh.command("consumer redrive check")
-        assert await follow(mesh, (await findings(mesh))[0]) == "rewind"
         assert not await findings(mesh)
         assert await rows(mesh, BILLS) == [1, 500, 3]
 
@@ -350,7 +347,7 @@ actors.sums = { use = "window", config = { width = "10m", aggregate = "sum" } }
 """
 
 
-def test_status_names_the_rewind_for_a_gap_that_a_new_gateway_has_filled(tmp_path: Path) -> None:
+def test_a_gap_that_a_new_gateway_has_filled_is_repaired(tmp_path: Path) -> None:
     (file := tmp_path / "gateway.toml").write_text(GATEWAY)
 
     async def scenario(mesh: SimulatedMesh) -> None:
@@ -364,8 +361,6 @@ def test_status_names_the_rewind_for_a_gap_that_a_new_gateway_has_filled(tmp_pat
                 await mesh.advance(10)
                 await mesh.replace("site-1", gateway)
             gateway.source("logger").send(10, key="meter", time=time.time_ns())
-        (finding,) = await findings(mesh)
-        assert "of site-1" in finding.text and await follow(mesh, finding) == "rewind"
         assert not await findings(mesh)
         assert await rows(mesh, BILLS) == [10] * 5
 

@@ -1,6 +1,5 @@
 """`status` reports the gaps of a consumer until they are repaired or accepted, or its results expire."""
 
-import re
 import time
 from typing import Any
 
@@ -33,8 +32,10 @@ async def test_late_events_are_reported_until_they_are_accepted_or_have_expired(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     def declare(node: mf.Node) -> None:
-        node.pipe(NUMBERS).tumbling_window("1s", aggregate=len).into(RESULTS, name="drops", partitions=2)
-        node.pipe(NUMBERS).tumbling_window("1s", aggregate=len).into(BRIEF, name="brief")
+        node.pipe(NUMBERS).tumbling_window("1s", aggregate=len).into(
+            RESULTS, name="drops", partitions=2, closed_after="0s"
+        )
+        node.pipe(NUMBERS).tumbling_window("1s", aggregate=len).into(BRIEF, name="brief", closed_after="0s")
         node.pipe(NUMBERS).tumbling_window("1s", aggregate=len, late=LATE).into(KEPT, name="keeps")
 
     plant = await Plant.start(simulated_mesh)
@@ -96,7 +97,7 @@ async def test_a_dead_letter_taints_its_own_result_behind_a_route(
 @pytest.mark.parametrize(
     "options", [{}, {"partitions": 2, "key_by": {NUMBERS: None, PRICES: None}}], ids=["disk", "partitions"]
 )
-async def test_the_rewind_that_status_names_applies_a_corrected_and_a_late_price(
+async def test_a_corrected_and_a_late_price_are_applied_and_leave_no_gap(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
 ) -> None:
     def declare(node: mf.Node) -> None:
@@ -112,10 +113,6 @@ async def test_the_rewind_that_status_names_applies_a_corrected_and_a_late_price
         for key in ("wrong", "right", "late"):
             await plant.source.publish(NUMBERS, 1, key=key, until="broker")
     await plant.mesh.skip("70m")
-    (warning,) = await findings(plant)
-    assert "a row of a table came late" in warning
-    assert await results(plant) == {"wrong": "tainted", "right": 6, "late": "tainted"}
-    (command,) = re.findall("`meshfold (consumer rewind .*?)`", warning)
-    await plant.mesh.command(f"{command} --yes")
     assert not await findings(plant)
     assert await results(plant) == {"wrong": 4, "right": 6, "late": 10}
+    assert not (await plant.source.history(RESULTS)).gaps

@@ -42,7 +42,7 @@ async def test_a_backfill_adds_its_windows_and_names_those_that_have_a_result(
 ) -> None:
     def declare(node: mf.Node) -> None:
         totals = node.pipe(BRIEF).key_by(line).tumbling_window("2s", aggregate=sum)
-        totals.into(RESULTS, name="sums", **options)
+        totals.into(RESULTS, name="sums", closed_after="0s", **options)
         node.pipe(RESULTS).map(abs).into(COPIES, name="copies")
 
     mesh = simulated_mesh
@@ -62,7 +62,7 @@ async def test_a_backfill_adds_its_windows_and_names_those_that_have_a_result(
         await mesh.advance(12)
         assert await rows(plant) == await rows(plant, COPIES) == expected
         warning = await finding(plant)
-        assert "could not correct" in warning and f"from {first:%FT%T}Z" in warning
+        assert "could not be corrected" in warning and f"from {first:%FT%T}Z" in warning
         assert "consumer rewind" not in warning
 
 

@@ -357,8 +357,7 @@ async def test_lookups_are_tainted_while_the_store_lacks_the_last_version_of_a_t
         await mesh.stop("office")
     await publish_and_lose(mesh, "server", PRICES, 3)
     await mesh.restart("office")
-    # The time of the lost version is not known, so it may also apply to the first event.
-    assert await look_up() == ([2, 3] if fate == "read before" else ["tainted", "tainted"])
+    assert await look_up() == [2, 3 if fate == "read before" else "tainted"]
     if fate == "refilled":
         await mesh.start("server")
         assert await look_up() == [2, 3, 3]

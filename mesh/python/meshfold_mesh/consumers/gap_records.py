@@ -327,6 +327,14 @@ class GapRecords(msgspec.Struct, array_like=True):
         self.records[name] = new
         self._merge()
 
+    def dropped_times(self) -> set[int]:
+        """Return the times of the events that a stage has dropped, as for a missing row."""
+        return {own.until_ns for own in self.records.values() if own.cause == "dropped"}
+
+    def has(self, name: bytes, gap_id: int) -> bool:
+        """Return whether a gap has a record of its own."""
+        return name + gap_id.to_bytes(8) in self.records
+
     def doubtful(self) -> list[Range]:
         """Return the input that is missing, although the store may show no gap for it."""
         return [

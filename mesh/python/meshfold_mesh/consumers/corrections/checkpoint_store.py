@@ -64,6 +64,8 @@ class CheckpointStore:
     def __init__(self, context: RunContext, state: TaskGraph, offset: ReaderOffset, until_ns: int) -> None:
         self._until_ns = until_ns
         self._has_others = False
+        #: the events that it has read, and that a stage of the task may have dropped
+        self.dropped: list[Event[Any]] = []
         self._context = context
         self._state = state
         self._offset = offset.copy()
@@ -142,6 +144,8 @@ class CheckpointStore:
 
         stored = await self._read(route, selected, select)
         events = await self._of_partition(stored.events)
+        if times_ns := state.commands.gaps.dropped_times():
+            self.dropped += (event for event in events if event.time in times_ns)
         failed = {letter.id for letter in state.dead.find([own.id for own in events])} if state.dead else ()
         gaps = [
             _gap("dead_letter", e.time, e.time, e.device, e.key) for e in events if failed and e.id in failed

@@ -48,6 +48,8 @@ class Invalid(msgspec.Struct, array_like=True, eq=False):
     final_ns: int = LAST_NS
     #: the repairs that have begun, and have not corrected it
     attempts: int = 0
+    #: Whether only a loss has caused it. That taints no result which the task has computed with the event.
+    is_loss: bool = False
 
     def include(self, other: Invalid) -> None:
         """Extend it to another range of its output, which is open if and only if this one is."""
@@ -56,6 +58,7 @@ class Invalid(msgspec.Struct, array_like=True, eq=False):
         self.since_ns = min(self.since_ns, other.since_ns)
         self.final_ns = min(self.final_ns, other.final_ns)
         self.attempts = min(self.attempts, other.attempts)
+        self.is_loss &= other.is_loss
         if other.state == "awaited":
             self.state = "awaited"
 
@@ -173,7 +176,8 @@ class InvalidRanges:
                 (keyed[keys.text] if keys.scope == "key" else wide).append(own)
 
         def find(key: str | None, time_ns: int) -> Invalid | None:
-            return next((own for own in (*keyed.get(key, ()), *wide) if own.results.has(key, time_ns)), None)
+            found = (own for own in (*keyed.get(key, ()), *wide) if own.results.has(key, time_ns))
+            return min(found, key=lambda own: own.is_loss, default=None)
 
         return find
 

@@ -88,6 +88,8 @@ class Plan(NamedTuple):
     is_marking: bool = False
     #: the results that lack events which the store does not show as missing, as those of a silent device
     doubtful: Sequence[Range] = ()
+    #: see `Invalid`
+    is_loss: bool = False
 
 
 @dataclass(slots=True)
@@ -110,6 +112,8 @@ class Outcome:
     unsettled_keys: Collection[str | None] | None = None
     #: the inputs for which a function has raised, each with the reason
     failures: Sequence[tuple[Event[Any], str]] = ()
+    #: whether it has corrected all that it has read, and no stage has dropped any of that
+    is_complete: bool = False
     #: the events that it has read, and how far they reach back before the first result
     events: int = 0
     lookback_ns: int = 0
@@ -184,6 +188,8 @@ async def repair(plan: Plan, store: Store) -> Outcome:
             outcome.open_ns[key_text(event)] = min(event.time, outcome.open_ns.get(key_text(event), LAST_NS))
     changes = changes_between(filter(is_due, stored.events), filter(is_due, recomputed.results))
     _decide(plan, outcome, list(changes), recomputed, inputs, stored)
+    is_left = outcome.closed or outcome.kept or outcome.unknown or outcome.may_return
+    outcome.is_complete = not (is_left or any(gap.cause == "dropped" for gap in recomputed.gaps))
     if added := [own.event for own in outcome.changes if own.kind == "addition"]:
         since_ns = min(event.time if event.window_start is None else event.window_start for event in added)
         selected = recomputed.covered._replace(since_ns=since_ns)
@@ -238,9 +244,12 @@ def _decide(
 def _keep(plan: Plan, outcome: Outcome, change: Change, wrong: list[Change]) -> None:
     """Taint a result that cannot be corrected, or record that it is missing."""
     before = change.stored
-    if change.event.time < plan.closed_ns and (before is None or not before.provisional):
+    is_first = before is not None and before.provisional
+    if plan.is_loss and not is_first:
+        return
+    if change.event.time < plan.closed_ns and not is_first:
         outcome.closed.append(change)
         return
     wrong.append(change)
-    if before is not None and (before.provisional or not is_partial(before)):
+    if before is not None and (is_first or not is_partial(before)):
         outcome.changes.append(change)

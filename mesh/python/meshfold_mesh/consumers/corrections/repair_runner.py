@@ -2,20 +2,24 @@
 
 import asyncio
 import math
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
+from meshfold_core.model.event import Event
+from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.corrections.checkpoint_store import CheckpointStore
 from meshfold_mesh.consumers.corrections.difference import Change
+from meshfold_mesh.consumers.corrections.ranges import key_text
 from meshfold_mesh.consumers.corrections.repair import Outcome, Plan, repair
 from meshfold_mesh.consumers.corrections.repairs import RETRIES_NS
 from meshfold_mesh.consumers.gap_records import Uncorrected
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.durable import ReaderOffset
+from meshfold_native import Gap
 
 __all__ = ("RepairRunner",)
 
@@ -135,6 +139,7 @@ class RepairRunner:
                 async with self._between_steps:
                     if self._repairs.invalid.taken:
                         self._end(plan, outcome)
+                        self._fill(store.dropped if outcome.is_complete else [], plan)
             self._wake()
 
     def _failed(self, error: MeshfoldError) -> None:
@@ -162,6 +167,16 @@ class RepairRunner:
             for cause, changes in found.items():
                 state.recorder.add_uncorrected(cause, plan.output, changes)
         self._repairs.end(plan, outcome)
+
+    def _fill(self, events: Sequence[Event[Any]], plan: Plan) -> None:
+        """End the gaps of the events whose rows have arrived since."""
+        state = self._state
+        for event in events if len(state.spec.outputs) == 1 else ():
+            key = key_text(event)
+            gap = Gap("dropped", event.time, event.time, scope="key", key=key)
+            has_gap = state.commands.gaps.has(producer_key(event.route.tag, event.producer), gap.id)
+            if has_gap and any(own.keys.has(key) for own in plan.ranges):
+                state.push_gap(event, cause="dropped", is_filled=True)
 
     def gauges(self) -> dict[str, int]:
         """Return its values for `status` and the metrics."""

@@ -13,7 +13,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
@@ -59,6 +59,8 @@ FUTURE_NS: Final = 86_400 * 10**9
 #: The producer of the ranges that a rebuild has found again.
 _REPLAYED: Final = b"replay"
 
+#: Where a cause was found: at an input, or by a stage, as late input or as a loss.
+type _Found = Literal["input", "stage", "loss"]
 _RECORD: Final = VersionedCodec("pipeline.repairs", tuple[Past, list[Invalid]], since=CORRECTIONS_LEVEL)
 
 
@@ -135,7 +137,7 @@ class Repairs:
         for cause, producer in causes:
             for address, (_, reach) in self._outputs.items():
                 if (keys := reach.keys_of(route, cause.keys)) is not None:
-                    self._add_cause(address, cause._replace(keys=keys), producer, at_input=True)
+                    self._add_cause(address, cause._replace(keys=keys), producer, "input")
 
     def check_closed(self, since_ns: int) -> None:
         """Have the closed results from a time on compared with their input, which has changed."""
@@ -151,15 +153,17 @@ class Repairs:
             addresses = {route.tag: address for address, (route, _) in self._outputs.items()}
             for tag, producer, gap in found:
                 if tag in addresses:
-                    self._add_cause(addresses[tag], Range.of_gap(gap), producer, at_input=False)
+                    origin: _Found = "loss" if gap.cause in ("lost", "rebuild", "before_start") else "stage"
+                    self._add_cause(addresses[tag], Range.of_gap(gap), producer, origin)
 
-    def _add_cause(self, address: str, cause: Range, producer: bytes, *, at_input: bool) -> None:
-        results = self._outputs[address][1].affected(cause, at_input=at_input)
+    def _add_cause(self, address: str, cause: Range, producer: bytes, found: _Found) -> None:
+        results = self._outputs[address][1].affected(cause, at_input=found == "input")
         since_ns = self.past.oldest_ns() if results.since_ns <= FIRST_NS + 1 else results.since_ns
         since_ns = max(since_ns, self.past.start_ns)
         if since_ns <= results.until_ns:
             now_ns = self._now_ns()
             invalid = Invalid(address, results._replace(since_ns=since_ns), cause.until_ns, producer, now_ns)
+            invalid.is_loss = found == "loss"
             if self.is_rebuilding:
                 # An earlier run has repaired the results that are final.
                 invalid = replace(invalid, producer=_REPLAYED, state="open", final_ns=results.until_ns)
@@ -209,13 +213,14 @@ class Repairs:
             keys = Keys("key", key)
             state: State = "due"
             if not is_prompt:
-                partial.add(event.seq)
+                partial.update(() if found.is_loss else [event.seq])
             elif event.result_id is not None and event.time <= self._final(output.address, keys).of(key):
                 provisional.add(event.seq)
                 state = "awaited"
             results = Range(keys, event.time, event.time)
             producer = b"" if found.producer == _REPLAYED else found.producer
-            self.invalid.add(Invalid(output.address, results, event.time, producer, now_ns, state), now_ns)
+            own = Invalid(output.address, results, event.time, producer, now_ns, state, is_loss=found.is_loss)
+            self.invalid.add(own, now_ns)
         if not (provisional or partial):
             return output
         return replace(output, meta=hold_back_batch(output.meta, provisional, partial))
@@ -286,6 +291,7 @@ class Repairs:
                     for input_route in self._wiring.inputs
                     if (keys := reach.keys_of(input_route, own.keys)) is not None
                 ],
+                all(own.is_loss for own in taken),
             )
         return None
 
