@@ -9,7 +9,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.consumers.corrections.ranges import Range, joined_key, key_text
+from meshfold_mesh.consumers.corrections.ranges import Keys, Range, joined_key, key_text
 from meshfold_mesh.consumers.corrections.repair import StoredEvents
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
@@ -33,9 +33,8 @@ type _Select = Callable[[Batch, list[Event[Any]]], list[Event[Any]]]
 
 
 def _gap(cause: str, since_ns: int | None, until_ns: int | None, device: str | None, key: str | None) -> Gap:
-    scope = "key" if key is not None else "device" if device is not None else "all"
-    gap_id = hash((cause, since_ns, until_ns, device, key)) % 2**63
-    return Gap(cause, since_ns, until_ns, scope=scope, key=joined_key(device, key), id=gap_id)
+    keys = Keys("key" if key is not None else "device" if device is not None else "all")
+    return Gap(cause, since_ns, until_ns, scope=keys.scope, key=joined_key(device, key))
 
 
 def _device(route: Route[Any], match: str) -> str | None:

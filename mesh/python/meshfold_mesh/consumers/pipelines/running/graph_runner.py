@@ -636,7 +636,7 @@ class GraphRunner(TaskRunner):
             self._repairs.begin(offset)
             if offset is not None and not self.inputs.revisions.has_backlog:
                 self._differences.capture(offset)
-        parts |= self.state.repairs.parts
+        parts = {**parts, **self.state.repairs.parts}
         size_bytes = saved.size_with(parts)
         self._size_limit.record_capture(own, size_bytes)
         self.state.outputs.leave_room(size_bytes)
