@@ -487,6 +487,18 @@ def test_a_gap_behind_final_results_and_its_filling_invalidate_them(start):
         assert len(recomputed.gaps) == (not is_filled)
 
 
+def test_a_filled_gap_invalidates_the_window_that_it_has_tainted_after_the_last_event(start):
+    run = start(KINDS["tumbling"])
+    run.send(1)
+    times = T0 + 5 * SECOND, T0 + 6 * SECOND
+    run.report(Report().gap(Gap("source", *times), 0).clock(T0 + 60 * SECOND, 0))
+    assert [PARTIAL in event.taints for event in run.results if not event.provisional] == [True]
+
+    run.report(Report().gap(Gap("source", *times, is_filled=True), 0))
+
+    assert run.causes() == [Range(Keys("key", "k"), *times)]
+
+
 @pytest.mark.parametrize(
     "build",
     [

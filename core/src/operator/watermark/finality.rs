@@ -101,7 +101,7 @@ impl Watermarks {
             };
             if let Scope::Key(key) = &gap.scope {
                 report(key);
-            } else if Some(since) <= newest {
+            } else if gap.is_filled || Some(since) <= newest {
                 let keys = self.keys.iter().map(|(key, _)| key);
                 keys.filter(|key| applies(key)).for_each(report);
             }
