@@ -271,10 +271,14 @@ impl Lookup {
         for uses in all.into_iter().chain(uses.clone()) {
             self.invalidate(Cause::LateVersion, uses, item, out);
         }
-        if let Some((scope, (since, until))) = uses
-            && self.signal.loses_items()
-            && item.time <= out.arrival()
-        {
+        if let Some(uses) = uses {
+            self.lose_results(uses, item, out);
+        }
+    }
+
+    /// Pass on a gap for the results that a version, or its withdrawal, would have changed, unless all are repaired.
+    fn lose_results(&self, (scope, (since, until)): Uses, item: &Item, out: &mut Out) {
+        if since <= until && self.signal.loses_items() && item.time <= out.arrival() {
             let writer = item.origin.id.writer();
             let mut gap = Gap::new(Cause::LateVersion, scope, since, until);
             (gap.root, gap.is_repaired) = (writer.producer, self.signal.is_on());
@@ -304,7 +308,8 @@ impl Lookup {
         let mut all: Vec<_> = first.collect();
         all.extend(self.table.remove(&key, revision.time, by_own_key));
         for uses in all {
-            self.invalidate(Cause::LateVersion, uses, revision, out);
+            self.invalidate(Cause::LateVersion, uses.clone(), revision, out);
+            self.lose_results(uses, revision, out);
         }
     }
 

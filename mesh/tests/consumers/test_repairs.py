@@ -217,6 +217,24 @@ async def test_a_late_or_corrected_price_corrects_the_bills(simulated_mesh: Simu
     assert await shop.warnings() == []
 
 
+async def test_a_withdrawn_price_taints_the_later_totals_of_a_scan(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        costs = node.pipe(SALES).lookup_join(PRICES, lambda count, price: count * price)
+        costs.scan(mf.sum_()).into(MINUTES, name="totals")
+
+    till, market, books = await simulated_mesh.start("till", "market", ("books", app_of(declare)))
+    _, wrong = await shop.sell(market, (0, 2), (20, 9), route=PRICES)
+    await shop.sell(till, (10, 1), (30, 1))
+    await market.withdraw(PRICES, wrong.id)
+    await simulated_mesh.advance(30)
+
+    await shop.sell(till, (40, 1))
+
+    assert await shop.rows(books) == {10: 2, 30: (11, "partial"), 40: (13, "partial")}
+
+
 async def test_a_redriven_dead_letter_corrects_its_window(simulated_mesh: SimulatedMesh) -> None:
     shop = Shop(simulated_mesh)
     simulated_mesh.allow_failures("KeyError")
