@@ -285,7 +285,9 @@ class TaskGraph:
     def _awaits_repair(self) -> bool:
         """Whether readers must not hear of its progress yet, because a result is provisional until then."""
         since_ns = self.repairs.waiting_since_ns("awaited") if self.repairs.invalid else None
-        return since_ns is not None and self._wall_ns() - since_ns < REPORTS_HELD_NS
+        if since_ns is None or self._wall_ns() - since_ns >= REPORTS_HELD_NS:
+            return False
+        return self.task.progress is None or not self.task.progress.has_urgent_news
 
     def _results(self, *, is_prompt: bool) -> list[OutputBatch]:
         """Take the live results, and then the corrections."""

@@ -187,6 +187,11 @@ class OutputProgress:
         """The seconds after which a checkpoint should release a report, or infinity."""
         return min((max(self._due_s(output), output.linger_s) for output in self._outputs), default=math.inf)
 
+    @property
+    def has_urgent_news(self) -> bool:
+        """Whether the next checkpoint needs a report, because no state keeps news like a filled gap."""
+        return any(progress_interval(self._graph, output.announcer) == 0 for output in self._outputs)
+
     def around(self, results: Sequence[OutputBatch]) -> list[OutputBatch]:
         """Return the results of a checkpoint with the reports that are due."""
         before: list[OutputBatch] = []
