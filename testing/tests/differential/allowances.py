@@ -6,7 +6,7 @@ are seconds since the start of the plan.
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import StrEnum
-from itertools import takewhile
+from itertools import combinations, takewhile
 from math import inf
 from typing import Final, Literal, NamedTuple
 
@@ -23,8 +23,8 @@ from testing.tests.differential.losses import (
 )
 from testing.tests.differential.oracle import Row, Stage, results
 from testing.tests.differential.outputs import BILLS_COPY, REPLAY, Output
-from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS
-from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Fault, Plan
+from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS, is_repaired, is_unsorted
+from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Correction, Fault, Plan, Reading
 
 _EVERYWHERE: Final = Span(None, -inf, inf)
 
@@ -41,6 +41,7 @@ class Flaw(StrEnum):
     NOT_EARLY = "wrong, and not marked as early"
     TAINTED = "tainted outside a planned gap"
     GAP = "gaps outside a planned one"
+    RECOMPUTED = "recomputed without a cause"
     EARLY = "early"
     OUT_OF_ORDER = "marked as out of order"
     PROVISIONAL = "still provisional"
@@ -52,9 +53,8 @@ _UNMARKED: Final = (*_MARKED, Flaw.NO_GAP, Flaw.NO_TAINT, Flaw.NOT_EARLY)
 
 
 class Allowance(NamedTuple):
-    #: A `limit` is within the rule. A `bug` breaks it, so a run that needs one is an expected failure. So
-    #: does `late`, for which a consumer must also report late events or a dead letter.
-    kind: Literal["limit", "bug", "late"]
+    #: A `limit` is within the rule. A `bug` breaks it, so a run that needs one is an expected failure.
+    kind: Literal["limit", "bug"]
     reason: str
     flaws: Collection[Flaw]
     #: the rows of an output to which it applies
@@ -135,13 +135,71 @@ def _refilled(plan: Plan) -> Iterator[Span]:
 
 
 def _late(output: Output) -> list[Span]:
+    """Return the rows that may be final before all their input is there, in its last version."""
     plan = output.plan
     is_replayed = output.name == REPLAY or plan.edit is not None
-    if is_replayed and not _follows_store(output.stages):
-        return []
-    refilled = _refilled(plan) if output.name == REPLAY else ()
-    spans = affected(plan, output.stages, (*_unannounced(plan, output.stages), *refilled))
-    return with_empty_windows(output.stages, spans)
+    # A version of a table applies to all later readings.
+    spans = [Span(own.device, own.event_s, inf if own.side == 2 else own.event_s) for own in plan.late]
+    if not is_replayed or _follows_store(output.stages):
+        spans += _unannounced(plan, output.stages)
+        spans += _refilled(plan) if output.name == REPLAY else ()
+    return with_empty_windows(output.stages, affected(plan, output.stages, spans))
+
+
+def _unrepaired(output: Output) -> list[Span]:
+    return [] if output.is_repaired or output.plan.edit else _late(output)
+
+
+def _behind_gaps(output: Output) -> list[Span]:
+    return with_empty_windows(output.stages, affected(output.plan, output.stages, gaps(output.plan)))
+
+
+def _repaired(output: Output) -> list[Span]:
+    return [*_late(output), *_behind_gaps(output), *_early(output)]
+
+
+def _with_repairs(output: Output) -> list[Span]:
+    """A task that is replaying or offline taints its results in an invalid range, and repairs them later."""
+    return [_EVERYWHERE] * bool(_repaired(output))
+
+
+def _out_of_reach(output: Output) -> list[Span]:
+    steps = output.plan.steps
+    goes_back = any(isinstance(step, Reading) and step.cause in ("late", "backfill") for step in steps)
+    is_exposed = goes_back or any(stage.kind == "lookup" for stage in output.stages[1:])
+    corrected = {step.reading.device for step in steps if isinstance(step, Correction) and is_exposed}
+    return [span for span in _unrepaired(output) if corrected and span.device in (None, *corrected)]
+
+
+def _of_other_writers(output: Output) -> list[Span]:
+    is_exposed = output.plan.layout == "own keys" and output.plan.loss == "step clock"
+    return _late(output) if is_exposed else []
+
+
+def _in_order_of_repairs(output: Output) -> list[Span]:
+    consumers = output.plan.consumers[: len(output.chain)]
+    is_exposed = any(
+        is_repaired(first.stages) and not first.is_handler and is_unsorted(stage)
+        for first, second in combinations(consumers, 2)
+        for stage in second.stages
+    )
+    return _repaired(output) if is_exposed and not output.plan.edit else []
+
+
+def _stale_gaps(output: Output) -> list[Span]:
+    is_filled = output.plan.loss == "overstay" or output.plan.is_redriven
+    is_exposed = any(stage.kind in ("filter", "key_by") for stage in output.stages[1:])
+    return _behind_gaps(output) if is_filled and is_exposed else []
+
+
+def _late_and_lost(output: Output) -> list[Span]:
+    is_lost = output.plan.loss in ("lose", "restore")
+    return [
+        Span(gap.device or own.device, max(gap.since_s, own.since_s), min(gap.until_s, own.until_s))
+        for gap in (planned_gaps(output) if is_lost else ())
+        for own in _late(output)
+        if None in (gap.device, own.device) or gap.device == own.device
+    ]
 
 
 def _unpaced(output: Output) -> list[Span]:
@@ -162,9 +220,13 @@ def _gaps_of(*losses: str) -> Callable[[Output], list[Span]]:
 def _partly_counted(output: Output) -> list[Span]:
     if output.has("distinct"):
         return planned_gaps(output)
+    if output.is_repaired:
+        return []
     # A replay waits for a backlog that is in the store.
     is_waiting = output.name == REPLAY and not _follows_store(output.stages)
-    return _gaps_of("step clock", "shed", *["overstay"] * (not is_waiting))(output)
+    return _gaps_of(
+        "step clock", "shed", *["dead letter"] * output.plan.is_redriven, *["overstay"] * (not is_waiting)
+    )(output)
 
 
 def _set_back(output: Output) -> list[Span]:
@@ -187,8 +249,12 @@ def _too_early(output: Output) -> list[Span]:
     return [span for span in _early(output) if not (is_prompt and plan.clocks[span.device or ""] == "right")]
 
 
+def _unrepaired_early(output: Output) -> list[Span]:
+    return [] if output.is_repaired else _too_early(output)
+
+
 def _behind_too_early(output: Output) -> list[Span]:
-    return _too_early(output) if any(stage.kind in TIMERS for stage in output.stages[:-1]) else []
+    return _unrepaired_early(output) if any(stage.kind in TIMERS for stage in output.stages[:-1]) else []
 
 
 def _moving(output: Output) -> list[Span]:
@@ -204,7 +270,7 @@ def _reordered(output: Output) -> list[Span]:
 def _late_at_one_site(output: Output) -> list[Span]:
     plan = output.plan
     has_one_order = not (plan.rewinds or plan.driver == "link" or any(_refilled(plan)))
-    if output.name != COPY or has_one_order:
+    if output.name != COPY or has_one_order or output.is_repaired:
         return []
     return affected(plan, plan.stages, _unannounced(plan, plan.stages))
 
@@ -220,22 +286,38 @@ def _bills_before_refill(output: Output) -> Iterable[Span]:
 
 ALLOWANCES: Final = (
     Allowance(
-        "late",
-        "the first readings of an origin that no reader could know do not change a final result",
-        (*_UNMARKED, Flaw.PROVISIONAL),
-        _late,
-    ),
-    Allowance(
         "limit",
-        "such readings are reported as a gap, and taint the results that are still open",
-        (Flaw.TAINTED, Flaw.GAP),
-        _late,
+        "behind unbounded state, late input and corrections are a gap, and taint the results",
+        (*_MARKED, Flaw.TAINTED, Flaw.GAP),
+        _unrepaired,
+    ),
+    Allowance("limit", "a repair marks its results", (Flaw.RECOMPUTED,), _with_repairs),
+    Allowance(
+        "limit", "a repair does not replace a tainted value whose input is lost", _MARKED, _late_and_lost
     ),
     Allowance(
-        "late",
-        "the readings after a clock was set back do not change a final result",
+        "bug",
+        "a stage that does not sort takes the results of a repair upstream after later ones, without a taint",
         _UNMARKED,
-        _gaps_of("step clock"),
+        _in_order_of_repairs,
+    ),
+    Allowance(
+        "bug",
+        "the gap by which a filter or a new key passes on a taint stays when the tainted result is repaired",
+        (Flaw.GAP, Flaw.TAINTED),
+        _stale_gaps,
+    ),
+    Allowance(
+        "bug",
+        "on a route without devices, a repair applies the gap of one writer to the keys of all",
+        (Flaw.TAINTED,),
+        _of_other_writers,
+    ),
+    Allowance(
+        "bug",
+        "behind unbounded state, a correction taints no result that is earlier, or is waiting in a lookup",
+        _UNMARKED,
+        _out_of_reach,
     ),
     Allowance(
         "limit",
@@ -264,7 +346,7 @@ ALLOWANCES: Final = (
         "bug",
         "a timer that has fired by the clock has a final result, although an earlier event follows",
         (*_MARKED, Flaw.NO_GAP, Flaw.NO_TAINT),
-        _too_early,
+        _unrepaired_early,
     ),
     Allowance(
         "bug",

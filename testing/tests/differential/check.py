@@ -9,6 +9,7 @@ from testing.tests.differential.allowances import ALLOWANCES, LIMITS, Allowance
 from testing.tests.differential.comparison import NOTHING_COMPARED, Comparison
 from testing.tests.differential.edit_plan import with_edits
 from testing.tests.differential.in_mesh import run_in_mesh
+from testing.tests.differential.late_plan import with_late_input
 from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.outcome import Outcome
@@ -39,7 +40,10 @@ def plan_of(seed: int, options: Collection[Option] = ()) -> Plan:
         for attempt in count()
     )
     plan = next(filter(_has_rows, plans))
-    plan = with_edits(plan) if "edits" in options else plan
+    if "edits" in options:
+        plan = with_edits(plan)
+    elif "rewinds" not in options:
+        plan = next(filter(_has_rows, (with_late_input(plan), plan)))
     return with_link(plan) if "link" in options else plan
 
 

@@ -19,7 +19,7 @@ from testing.tests.differential.losses import (
 from testing.tests.differential.oracle import SECOND, Row, results
 from testing.tests.differential.outcome import Outcome, ReportedGap, row_of
 from testing.tests.differential.outputs import BILLS, BILLS_COPY, PROMPT, Output, consumer_name
-from testing.tests.differential.plan import COPY, Reading
+from testing.tests.differential.plan import CLOSED, COPY, Reading
 
 NOTHING_COMPARED: Final = "no row was compared"
 _RECOMPUTED: Final = "STATE_RECOMPUTED"
@@ -28,6 +28,9 @@ _EARLY: Final = "STATE_EARLY"
 _OUT_OF_ORDER: Final = "ORDER_POSSIBLY_OUT_OF_ORDER"
 #: The taints that do not say that a value may differ.
 _HARMLESS: Final = ("LINEAGE", "TIME", "DELIVERY_COALESCED", "DELIVERY_SAMPLED")
+#: The causes of gaps that follow from late input, or also from other gaps.
+_LATE: Final = ("late", "late_version")
+_DERIVED: Final = (*_LATE, "tainted")
 _SHOWN: Final = 6
 
 
@@ -40,7 +43,7 @@ class Comparison:
     def differences(self) -> list[str]:
         plan = self._plan
         # The rewind after an edit leaves out `PROMPT`.
-        skipped = (BILLS, BILLS_COPY, *[PROMPT] * bool(plan.edit))
+        skipped = (BILLS, BILLS_COPY, CLOSED, *[PROMPT] * bool(plan.edit))
         outputs = [Output(plan, name) for name in self._outcome.stored if name not in skipped]
         # One loss has to explain all outputs.
         of_rows: list[list[str]] = []
@@ -54,6 +57,7 @@ class Comparison:
             *(f"{own.name}: {text}" for own in outputs for text in self._of_marks(own)),
             *(f"{COPY}: {text}" for text in (self._of_copy() if plan.link else ())),
             *(f"{BILLS_COPY}: {text}" for text in (self._of_bills() if plan.link else ())),
+            *(f"{CLOSED}: {text}" for text in (self._of_closed() if CLOSED in self._outcome.stored else ())),
             *[NOTHING_COMPARED] * (not any(map(self.compared, outputs))),
         ]
 
@@ -79,16 +83,14 @@ class Comparison:
         if lost is not None and output.has("lookup"):
             keys = {row[:2] for row in table}
             rows = [row for row in rows if row[:2] in keys]
-        return self._due(results(output.stages, rows, right))
+        return self._due(results(output.stages, rows, right, table))
 
     def _final(self, name: str, taint: str | None = None) -> Counter[Row]:
-        final = (event for event in self._outcome.stored[name] if not event.provisional)
+        final = self._outcome.content(name)
         return self._due(row_of(event) for event in final if taint is None or taint in event.taints)
 
-    def _allowed(self, output: Output, flaw: Flaw, *, with_late: bool = True) -> list[Span]:
-        allowances = (
-            own for own in self._allowances if flaw in own.flaws and (with_late or own.kind != "late")
-        )
+    def _allowed(self, output: Output, flaw: Flaw) -> list[Span]:
+        allowances = (own for own in self._allowances if flaw in own.flaws)
         return [span for allowance in allowances for span in allowance.spans(output)]
 
     def _of_rows(self, output: Output, lost: Sequence[Reading]) -> Iterator[str]:
@@ -99,7 +101,11 @@ class Comparison:
         final = self._final(name)
         partial = self._final(name, _PARTIAL)
         marked = {row[:3] for row in partial}
-        gaps = self._outcome.gaps[name]
+        # Unbounded state carries the effect of late input on, also through a filter.
+        gaps = [
+            gap._replace(until_ns=None) if gap.cause in _LATE and not output.is_repaired else gap
+            for gap in self._outcome.gaps[name]
+        ]
         events = self._outcome.stored[name]
         last = {(event.producer, event.result_id): event for event in events if event.result_id is not None}
         found: dict[Flaw, Iterable[Row]] = {
@@ -113,17 +119,13 @@ class Comparison:
             Flaw.NO_TAINT: final - partial - complete,
             Flaw.NOT_EARLY: final - partial - complete - self._final(name, _EARLY),
             Flaw.TAINTED: self._outside(planned_gaps(output), partial),
+            Flaw.RECOMPUTED: () if output.may_be_rewound else self._final(name, _RECOMPUTED),
             Flaw.EARLY: self._final(name, _EARLY),
             Flaw.OUT_OF_ORDER: [row_of(event) for event in events if _OUT_OF_ORDER in event.taints],
             Flaw.PROVISIONAL: self._due(row_of(event) for event in last.values() if event.provisional),
         }
-        is_reported = not self._outcome.late.isdisjoint(output.chain) or any(
-            gap.cause == "dead_letter" for gap in gaps
-        )
         for flaw, candidates in found.items():
-            if candidates and (
-                rows := self._outside(self._allowed(output, flaw, with_late=is_reported), candidates)
-            ):
+            if candidates and (rows := self._outside(self._allowed(output, flaw), candidates)):
                 yield f"{len(rows)} of {complete.total()} {flaw}: {self._texts(rows)}"
 
     def _of_marks(self, output: Output) -> Iterator[str]:
@@ -138,7 +140,7 @@ class Comparison:
         if name in self._outcome.late and not spans and not self._plan.edit:
             yield "reports late events, although none can be late"
         taints = {taint for event in events for taint in event.taints if not taint.startswith(_HARMLESS)}
-        if taints := taints - {_PARTIAL, _EARLY, _OUT_OF_ORDER, *[_RECOMPUTED] * output.may_be_rewound}:
+        if taints := taints - {_PARTIAL, _EARLY, _OUT_OF_ORDER, _RECOMPUTED}:
             yield f"tainted {', '.join(sorted(taints))}"
         final = Counter((event.id, row_of(event)) for event in events if not event.provisional)
         if rows := [row for (_, row), count in final.items() if count > 1]:
@@ -148,9 +150,9 @@ class Comparison:
 
     def _is_planned(self, output: Output, spans: Iterable[Span], gap: ReportedGap) -> bool:
         """Return whether the spans together contain a gap, and the plan has its cause."""
-        if gap.cause not in ("tainted", "late", *CAUSES.get(self._plan.loss, ())):
+        if gap.cause not in (*_DERIVED, *CAUSES.get(self._plan.loss, ())):
             return False
-        if gap.cause not in ("tainted", "late"):
+        if gap.cause not in _DERIVED:
             spans = planned_gaps(output, has_state=False)
         device = _device(gap)
         # Without a placeholder, or behind new keys, a gap cannot tell which keys its writer has.
@@ -163,6 +165,30 @@ class Comparison:
                     return True
                 since_s = span.until_s
         return False
+
+    def _of_closed(self) -> Iterator[str]:
+        """Closed rows stay, and with their listed differences they are right. The plan has no loss."""
+        outcome = self._outcome
+        closed_ns = self._plan.time_ns(self._plan.closed_s or 0)
+        current = {event.id for event in outcome.content(CLOSED)}
+        if rows := [row_of(e) for e in outcome.when_closed if e.time < closed_ns and e.id not in current]:
+            yield f"{len(rows)} changed after they were closed: {self._texts(rows)}"
+        booked = self._final(CLOSED)
+        booked.subtract(stored for stored, _ in outcome.listed if stored)
+        booked.update(recomputed for _, recomputed in outcome.listed if recomputed)
+        expected = self._expected(Output(self._plan, CLOSED))
+        found = {
+            "missing": expected - booked,
+            "wrong": booked - expected,
+            "listed without a reason": [
+                row
+                for stored, recomputed in outcome.listed
+                for row in filter(None, [stored or recomputed])
+                if stored == recomputed or row.time >= closed_ns
+            ],
+            "tainted": [row for row in self._final(CLOSED, _PARTIAL) if row.time >= closed_ns],
+        }
+        yield from (f"{len(rows)} {text}: {self._texts(rows)}" for text, rows in found.items() if rows)
 
     def _of_copy(self) -> Iterator[str]:
         """The link loses no event and stays within `offline_max`, so it justifies no taint."""
@@ -193,8 +219,8 @@ class Comparison:
             here, there = (
                 Counter(
                     (row_of(event), details_of(event))
-                    for event in self._outcome.stored[name]
-                    if not event.provisional and self._outside(allowed, self._due([row_of(event)]))
+                    for event in self._outcome.content(name)
+                    if self._outside(allowed, self._due([row_of(event)]))
                 )
                 for name in (copy, home)
             )

@@ -18,6 +18,8 @@ def due_s(plan: Plan, device: str | None, time_s: float) -> float:
     kinds = {stage.kind for stage in stages}
     if is_shared(plan, stages) or kinds & {"join", "lookup"} or plan.loss or device is None:
         return inf
+    if any(own.device == device for own in plan.late):
+        return inf
     waiting = [stage for stage in stages if stage.kind in (*TIMERS, *TIME_WINDOWS, "sorted_scan")]
     is_early = plan.ages[device] == UNDECLARED and [stage.kind in TIMERS for stage in waiting] == [True]
     if plan.clocks[device] not in ("stamped", "right") or (

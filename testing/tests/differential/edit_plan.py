@@ -5,16 +5,15 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
+from testing.tests.differential.late_plan import ARCHIVE_AGES_S
 from testing.tests.differential.oracle import Stage
 from testing.tests.differential.pipelines import TIME_WINDOWS
-from testing.tests.differential.plan import DAY_S, HOUR_S, WATCHED_S, Edit, Fault, Plan, Reading, Rewind
+from testing.tests.differential.plan import WATCHED_S, Edit, Fault, Plan, Reading, Rewind
 
 EDITS: Final = ("added", "removed", "changed", "input", "field")
 #: The stages whose results do not depend on where a backfill is in the store.
 _SORTING: Final = (*TIME_WINDOWS, "session", "join", "sorted_scan", "sorted_tours")
 _REMOVED: Final = (Stage("filter"), Stage("scan"), Stage("distinct"), Stage("tumbling", 4, aggregate="sum"))
-#: How much older than the plan an archive is. With 0, it adds to the windows that have results.
-_ARCHIVE_AGES_S: Final = (0, HOUR_S, 20 * DAY_S)
 
 _Stages = tuple[Stage, ...]
 
@@ -65,7 +64,7 @@ def _backfill(plan: Plan, dice: Random) -> Iterator[Reading]:
         return
     last = dice.choice(timed)
     # The table of a lookup begins with the plan.
-    age_s = 0 if "lookup" in kinds else dice.choice(_ARCHIVE_AGES_S)
+    age_s = 0 if "lookup" in kinds else dice.choice(ARCHIVE_AGES_S)
     earlier_s = [second for second in plan.busy_s if second <= last.at_s]
     for reading in dice.choices([own for own in timed if own.device == last.device], k=dice.randint(1, 12)):
-        yield reading._replace(at_s=last.at_s, time_s=dice.choice(earlier_s) - age_s)
+        yield reading._replace(at_s=last.at_s, time_s=dice.choice(earlier_s) - age_s, cause="backfill")

@@ -25,11 +25,12 @@ from meshfold_testing.mesh import LINK_NODE
 from testing.tests.differential.comparison import Comparison
 from testing.tests.differential.link_plan import RECOVERY_S, link_node, relay_name
 from testing.tests.differential.linked_sites import link_sites
-from testing.tests.differential.oracle import SECOND
+from testing.tests.differential.oracle import SECOND, Row
 from testing.tests.differential.outcome import Outcome, ReportedGap
 from testing.tests.differential.outputs import BILLS, BILLS_COPY, PROMPT, REPLAY, consumer_name
 from testing.tests.differential.pipelines import TIME_WINDOWS
 from testing.tests.differential.plan import (
+    CLOSED,
     COPY,
     OFFICE,
     OFFLINE_MAX_S,
@@ -37,6 +38,7 @@ from testing.tests.differential.plan import (
     STEP_S,
     VICTIM,
     Consumer,
+    Correction,
     Edit,
     Fault,
     Link,
@@ -45,6 +47,7 @@ from testing.tests.differential.plan import (
     Rewind,
 )
 from testing.tests.differential.stages import (
+    Check,
     bill,
     build,
     gateway_file,
@@ -91,7 +94,7 @@ def _rules(plan: Plan) -> str:
         roles.worker.publishes = ["shared/results/*"]
         roles.worker.runs = ["*"]
         nodes.device = ["truck-*", "{GATEWAY}"]
-        nodes.worker = ["worker-*", "{AUDITOR}", "{OFFICE}", "{PROMPT}", "{REPLAY}"]
+        nodes.worker = ["worker-*", "{AUDITOR}", "{OFFICE}", "{PROMPT}", "{REPLAY}", "{CLOSED}"]
     """
 
 
@@ -117,6 +120,9 @@ class _Run:
         #: the site and the nodes of each device and each worker
         self._nodes: dict[str, tuple[SimulatedMesh, list[str]]] = {}
         self._kills = 0
+        self._check = Check()
+        #: by the `id` of a reading
+        self._events: dict[int, mf.Event[float]] = {}
         #: the final results of the edited consumer before its deploy
         self._published: list[mf.Event[float]] = []
         self._sources = {side: SimulatedSource() for side in plan.sides}
@@ -134,6 +140,8 @@ class _Run:
             await self._wait_until(step.at_s)
             if isinstance(step, Rewind):
                 await self._rewind(step)
+            elif isinstance(step, Correction):
+                await self._correct(step)
             else:
                 await (self._publish(step) if isinstance(step, Reading) else self._inject(step))
         if plan.link:
@@ -149,6 +157,8 @@ class _Run:
         await self._mesh.start((REPLAY, replay))
         sites = {consumer_name(number): self._site_of(number) for number in range(len(plan.consumers))}
         sites |= {COPY: self._far, BILLS: self._field, BILLS_COPY: self._far} if plan.link else {}
+        if plan.closed_s is not None:
+            sites[CLOSED] = self._mesh
         await self._collect(sites | {PROMPT: self._mesh, REPLAY: self._mesh})
         for site in dict.fromkeys((self._mesh, self._field, self._far)):
             status = await site.status()
@@ -159,15 +169,15 @@ class _Run:
                 if own and (row["counters"].get("late") or any("as late" in line for line in own)):
                     self._outcome.late.add(row["name"])
                 lost = {"dead": row["dead"], "missed": row["missed"]}
-                if any(lost.values()) and not plan.loss:
+                if any(lost.values()) and (not plan.loss or plan.is_redriven):
                     self._outcome.problems.append(f"{row['name']}: {lost}")
         return self._outcome
 
     async def _final_results(self, number: int) -> list[mf.Event[float]]:
         witness = self._site_of(number).node(WITNESS)
         assert witness is not None
-        history = await witness.history(output_route(consumer_name(number)))
-        return [event for event in history if not event.provisional]
+        history = await witness.history(output_route(consumer_name(number)), replaced=True)
+        return [event for event in history if not (event.provisional or event.replaces)]
 
     async def _deploy(self, edit: Edit) -> None:
         self._published = await self._final_results(edit.consumer)
@@ -196,9 +206,7 @@ class _Run:
         if self._plan.edit:
             await self._check_published(self._plan.edit)
         self._versions[rewind.consumer] = self._plan.consumers[rewind.consumer]
-        to = "first"
-        if rewind.since_s is not None:
-            to = datetime.fromtimestamp(self._plan.time_ns(rewind.since_s) // SECOND, UTC).isoformat()
+        to = "first" if rewind.since_s is None else self._iso(rewind.since_s)
         workers = {consumer_name(rewind.consumer): f"worker-{rewind.consumer}"}
         if self._plan.link and rewind.consumer == len(self._versions) - 1:
             workers[COPY] = COPY
@@ -284,6 +292,10 @@ class _Run:
         await self._mesh.start(
             (PROMPT, partial(self._consume, PROMPT, self._input(0, self._mesh), self._mesh))
         )
+        if plan.closed_s is not None:
+            await self._mesh.start(
+                (CLOSED, partial(self._consume, CLOSED, self._input(0, self._mesh), self._mesh))
+            )
         if plan.link:
             await self._start_copy(plan.link)
         if plan.edit:
@@ -363,9 +375,9 @@ class _Run:
                 "partitions": consumer.partitions,
                 "key_by": dict.fromkeys((source, *further)) if further else None,
             }
-        build(node.pipe(source), consumer.stages, self._input(1, site), self._input(2, site)).into(
-            output_route(name), name=name, **options
-        )
+        further = self._input(1, site), self._input(2, site)
+        pipe = build(node.pipe(source), consumer.stages, *further, self._check.value)
+        pipe.into(output_route(name), name=name, **options)
 
     async def _wait_until(self, at_s: int) -> None:
         while (left_s := (self._plan.time_ns(at_s) - time.time_ns()) / SECOND) > 1e-3:
@@ -388,6 +400,7 @@ class _Run:
                 self._hidden.add((bytes.fromhex(node.id), graph.incarnation, graph.flow.published(route) + 1))
             event = await node.publish(route, float(reading.value), key=reading.key, time=time_ns)
             self._outcome.record(reading, event.time)
+            self._events[id(reading)] = event
         elif reading.device in self._buffers:
             self._buffers[reading.device].append((reading, loss))
         else:
@@ -395,6 +408,42 @@ class _Run:
                 "no number" if loss else float(reading.value), key=reading.key, time=time_ns
             )
             self._outcome.record(reading, time_ns or 0)
+
+    async def _correct(self, correction: Correction) -> None:
+        event = self._events[id(correction.reading)]
+        node = await self._mesh.until(lambda: self._field.node(correction.reading.device))
+        if correction.value is None:
+            await node.withdraw(event.route, event)
+        else:
+            await node.replace(event.route, event, float(correction.value))
+        self._outcome.correct(correction, event.time)
+
+    def _iso(self, at_s: int) -> str:
+        return datetime.fromtimestamp(self._plan.time_ns(at_s) // SECOND, UTC).isoformat()
+
+    async def _close(self) -> None:
+        await self._mesh.command(f"consumer close {CLOSED} --until {self._iso(self._plan.closed_s or 0)}")
+        node = await self._mesh.until(lambda: self._mesh.node(CLOSED))
+        history = await node.history(output_route(CLOSED))
+        self._outcome.when_closed = [event for event in history if not event.provisional]
+
+    async def _list_differences(self) -> None:
+        def row(own: dict[str, Any], side: str) -> Row | None:
+            return Row(own["device"], own["key"], own["time_ns"], own[side]) if own[f"is_{side}"] else None
+
+        listed = (await self._mesh.command(f"consumer differences {CLOSED} --json")).json["differences"]
+        self._outcome.listed = [(row(own, "stored"), row(own, "recomputed")) for own in listed]
+
+    async def _redrive(self) -> None:
+        self._check.is_fixed = True
+        # The command reaches a consumer that has recovered from its outage.
+        await self._mesh.advance(RECOVERY_S)
+        sites = {consumer_name(0): self._site_of(0), PROMPT: self._mesh}
+        sites |= {COPY: self._far} if self._plan.link and len(self._plan.consumers) == 1 else {}
+        for name, site in sites.items():
+            rows = (await site.command("consumer ls --json")).json["consumers"]
+            if any(row["dead"] for row in rows if row["name"] == name):
+                await site.command(f"consumer redrive {name}")
 
     async def _inject(self, fault: Fault) -> None:
         site, names = self._nodes.get(fault.who, (self._mesh, ["relay"]))
@@ -411,6 +460,10 @@ class _Run:
             site.launch(name)
         elif fault.what == "deploy" and self._plan.edit:
             await self._deploy(self._plan.edit)
+        elif fault.what == "close":
+            await self._close()
+        elif fault.what == "redrive":
+            await self._redrive()
         elif fault.what == "refill":
             self._field.wipe_broker()
         else:
@@ -471,11 +524,13 @@ class _Run:
             await self._mesh.advance(10)
             for name, site in sites.items():
                 outcome.gaps[name] = await _gaps(await site.until(partial(site.node, AUDITOR)), name)
+            if CLOSED in sites:
+                await self._list_differences()
             if not Comparison(outcome).differences():
                 break
         await self._mesh.advance(REPEAT_S)
 
     def _read_into(self, node: mf.Node, name: str, events: list[mf.Event[Any]]) -> None:
-        @node.on(output_route(name), name=f"audit-{name}", provisional=True)
+        @node.on(output_route(name), name=f"audit-{name}", provisional=True, corrections=True)
         async def keep(event: mf.Event[float]) -> None:
             events.append(event)

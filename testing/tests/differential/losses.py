@@ -131,6 +131,9 @@ def planned_gaps(output: Output, *, has_state: bool = True) -> list[Span]:
     """Return the results of an output that may be tainted, or in a gap. See `affected`."""
     plan = output.plan
     spans = list(gaps(plan))
+    if output.is_repaired and (plan.loss == "overstay" or plan.is_redriven):
+        # The gap is filled.
+        return []
     if plan.loss == "shed":
         (worker,) = (step.who for step in plan.frame if isinstance(step, Fault) and step.what == "shed")
         spans = spans if worker in output.workers else []
@@ -140,6 +143,11 @@ def planned_gaps(output: Output, *, has_state: bool = True) -> list[Span]:
     if not has_state and plan.age_s(VICTIM):
         # With a maximum age, only the reports of a device prove its progress.
         spans = [span._replace(since_s=span.since_s - QUIET_S) for span in spans]
+        faults = (step for step in plan.frame if isinstance(step, Fault))
+        lost_s = (fault.at_s for fault in faults if fault.what in ("lose", "image", *DISK_LOSSES))
+        # The first reading after a pause has had no report yet.
+        for reported_s in (_proven_s(plan, VICTIM, at_s - QUIET_S) for at_s in lost_s):
+            spans = [span._replace(since_s=min(span.since_s, reported_s)) for span in spans]
     return affected(plan, output.stages, spans, has_state=has_state)
 
 
@@ -168,7 +176,7 @@ def possible_losses(plan: Plan) -> list[list[Reading]]:
 
     There are several only in a mesh, where a device takes time to store a reading, and frames have several.
     """
-    if plan.loss in ("lose", "reject", "dead letter"):
+    if plan.loss in ("lose", "reject", "dead letter") and not plan.is_redriven:
         (lost,) = (step for step in plan.frame if isinstance(step, Reading) and step.side == 0)
         return _frames_with(plan, lost) if plan.loss == "lose" and plan.slack_s else [[lost]]
     if plan.loss not in DISK_LOSSES:

@@ -1,39 +1,52 @@
 """Runs a plan on the engine alone: graphs in the place of devices and consumers, and a list as the store."""
 
+import asyncio
 import hashlib
+import math
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
-from itertools import compress, groupby
-from operator import not_
+from itertools import groupby
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import meshfold as mf
 from meshfold_core.kernel.determinism import LogClock
+from meshfold_core.model.versions import WITHDRAWN, CurrentVersions, publish_version
 from meshfold_core.operators.graph_state import GraphState, capture_state, restore_state
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.corrections.ranges import Keys, Range, key_text
+from meshfold_mesh.consumers.corrections.repair import Plan as RepairPlan
+from meshfold_mesh.consumers.corrections.repair import repair
+from meshfold_mesh.consumers.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns
+from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
     STORE_PRODUCER,
-    Batch,
     Gap,
     Report,
     batch_events,
+    batch_times,
+    correct_table,
+    correction_indices,
+    event_gap,
     events_report,
     install_announcer,
     limit_report,
     progress_interval,
     push_events,
     push_progress,
-    report_gaps,
     set_batch_origins,
     set_storage_time,
     shed_state,
     split_key,
     take_gaps,
     take_progress,
+    without_revisions,
 )
-from testing.tests.differential.oracle import SECOND, Row
+from testing.tests.differential.engine_store import Entry, Rewinds, Snapshot, Store, open_gaps
+from testing.tests.differential.oracle import INVALID, SECOND, Row
 from testing.tests.differential.outcome import Outcome, ReportedGap
 from testing.tests.differential.outputs import PROMPT, REPLAY, consumer_name
 from testing.tests.differential.plan import (
@@ -44,12 +57,13 @@ from testing.tests.differential.plan import (
     UNDECLARED,
     VICTIM,
     Consumer,
-    Fault,
+    Correction,
     Plan,
     Reading,
     Rewind,
+    Step,
 )
-from testing.tests.differential.stages import build, input_route, output_route
+from testing.tests.differential.stages import Check, build, input_route, output_route
 
 #: Each task draws the probabilities that it reads in a second, and that it takes a checkpoint after an entry.
 READS: Final = (0.1, 0.7, 1.0)
@@ -59,55 +73,14 @@ COMMIT_NS_MAX: Final = DAY_S * SECOND
 #: A writer reports this long after an event, and then at doubling intervals up to the maximum.
 QUIET_NS: Final = QUIET_S * SECOND
 INTERVAL_NS_MAX: Final = 180 * SECOND
-
-
-class Entry(NamedTuple):
-    """Events, or else a progress report."""
-
-    #: the route as its readers name it, and as it was written
-    given: mf.Route[float]
-    route: mf.Route[float]
-    device: str | None
-    producer: bytes
-    events: list[mf.Event[float]]
-    report: bytes = b""
-    #: for a task: the number of its rewinds so far, and whether this is from the replay of the last one
-    state: int = 0
-    is_recomputed: bool = False
-
-
-class Store:
-    def __init__(self, clock: LogClock) -> None:
-        self.clock = clock
-        self.entries: list[tuple[int, Entry]] = []
-        #: by producer: the event time of each of its rewinds
-        self.rewinds: dict[bytes, tuple[int, ...]] = {}
-        #: These are repeated, so that the time of storage advances without writers.
-        self.retirements: list[Entry] = []
-        #: by the tag of a route
-        self.devices: dict[bytes, str] = {}
-
-    def refill(self, time_ns: int) -> None:
-        """Let the inputs up to a time be stored again at that time, one producer after the other."""
-        is_lost = [ns <= time_ns and "/meter/" in entry.route.text for ns, entry in self.entries]
-        lost = sorted(compress(self.entries, is_lost), key=lambda row: (row[1].producer, row[1].route.text))
-        self.entries = [*((time_ns, entry) for _, entry in lost), *compress(self.entries, map(not_, is_lost))]
-
-    def add(self, entries: list[Entry]) -> None:
-        self.entries += [(self.clock.wall_ns, entry) for entry in entries]
-        self.devices |= {entry.route.addr.tag: entry.device for entry in entries if entry.device}
-
-
-def _superseded_ns(entry: Entry, rewinds: dict[bytes, tuple[int, ...]]) -> int:
-    return min(rewinds.get(entry.producer, ())[entry.state :], default=NEVER)
+#: Only a task knows of the gaps with these causes.
+UNSTORED: Final = ("offline", "behind", "retired", "lost", "repeat")
+#: After so many checkpoints without new input, repairs must have ended.
+COMMITS_MAX: Final = 2000
 
 
 def _tag(text: str) -> bytes:
     return hashlib.sha256(text.encode()).digest()[:8]
-
-
-def _events(route: mf.Route[float], batch: Batch, meta: bytes, device: str | None) -> list[mf.Event[float]]:
-    return batch_events(route, meta, batch.payload, batch.producer, batch.incarnation, (), device)
 
 
 def _reported(gap: Gap) -> ReportedGap:
@@ -135,6 +108,8 @@ class Writer:
         self._reports: dict[mf.Route[float], tuple[Entry, int | None, int, int]] = {}
         #: by route: the gap of its predecessor, which readers add to its first events
         self._inherited: dict[mf.Route[float], Gap] = {}
+        #: by the id of a first version: the last one
+        self._versions: dict[str, mf.Event[float]] = {}
         #: an empty entry for each route that it has declared
         self._declared = [
             Entry(input_route(plan, side), input_route(plan, side, name), name, self.producer, [])
@@ -161,16 +136,31 @@ class Writer:
     def now_ns(self) -> int:
         return self._store.clock.wall_ns + self.skew_ns
 
-    def publish(self, entry: Entry, row: Row, age: int | str, *, is_lost: bool = False) -> None:
-        """:param age: as in `Plan.ages`"""
+    def correct(self, entry: Entry, first: mf.Event[float], value: float | None, age: int | str) -> None:
+        """:param entry: that of the first version"""
+        envelope = {"key": first.key, "time": first.time, "_replaces": self._versions.get(first.id, first)}
+        event = self._event(entry, WITHDRAWN if value is None else float(value), envelope, age)
+        self._outbox.append(entry._replace(events=[event]))
+        self._versions[first.id] = event
+
+    def _event(
+        self, entry: Entry, value: object, envelope: dict[str, Any], age: int | str
+    ) -> mf.Event[float]:
         with self._graph.links.tap(entry.route) as tap:
-            self._graph.publish(entry.route, row.value, device=row.device, key=row.key, time=row.time)
+            publish_version(self._graph, entry.route, value, envelope)
             batch = tap.drain()
         assert batch is not None
         meta = batch.meta
         if age != 0:
             kind: Any = "key" if self._plan.layout == "source" else "device"
             meta = set_batch_origins(meta, kind, published_ns=self.now_ns, bounded=isinstance(age, int))
+        return batch_events(
+            entry.route, meta, batch.payload, batch.producer, batch.incarnation, (), entry.device
+        )[0]
+
+    def publish(self, entry: Entry, row: Row, age: int | str, *, is_lost: bool = False) -> mf.Event[float]:
+        """:param age: as in `Plan.ages`"""
+        event = self._event(entry, row.value, {"device": row.device, "key": row.key, "time": row.time}, age)
         if entry.route not in self._reports and self._plan.loss == "long outage":
             self._outbox.append(entry._replace(report=Report().waits(OFFLINE_MAX_S * SECOND).encode()))
         if gap := self._inherited.pop(entry.route, None):
@@ -179,13 +169,14 @@ class Writer:
             cause = "source" if self._plan.loss == "reject" else "lost"
             self._outbox.append(entry._replace(report=Report().gap(Gap(cause, None, self.now_ns)).encode()))
         else:
-            self._outbox.append(entry._replace(events=_events(entry.route, batch, meta, entry.device)))
+            self._outbox.append(entry._replace(events=[event]))
         now_ns = self._store.clock.wall_ns
         next_ns = min(
             now_ns + QUIET_NS, self._reports[entry.route][3] if entry.route in self._reports else NEVER
         )
         age_ns = age * SECOND if isinstance(age, int) else None if age == UNDECLARED else 2**63 - 1
         self._reports[entry.route] = entry, age_ns, now_ns, next_ns
+        return event
 
     def state(self, report: Report) -> None:
         """Add a report to each route that it writes."""
@@ -259,28 +250,37 @@ class Task:
         *,
         store: Store,
         outcome: Outcome,
+        check: Check,
     ) -> None:
         self.name = name
+        self._check = check
         dice = Random(f"{outcome.plan.seed} {name} {partition}")
         self.reads = 1.0 if name == PROMPT else dice.choice(READS)
         self._commits = 0.0 if name == PROMPT else dice.choice(COMMITS)
         self._partition = partition
         self._producers = [_tag(f"{name} {number}") for number in range(consumer.partitions or 1)]
-        self._consumer = consumer
         self._store = store
         self._outcome = outcome
         self._further = input_route(outcome.plan, 1), input_route(outcome.plan, 2)
         self._source = source
         self.output = output_route(name)
         #: the rewinds upstream that it has applied
-        self._applied: dict[bytes, tuple[int, ...]] = {}
+        self._applied: Rewinds = {}
         #: during a replay: the time of its first result
         self._since_ns: int | None = None
         self._epoch = 1
         self._saved: tuple[int, GraphState] = (0, {})
+        self._saved_repairs: dict[str, bytes] = {}
+        #: the last state of each gap that its stages have found
+        self._gaps: dict[tuple[bytes, bytes, int], Gap] = {}
+        #: by how much the clock of its repairs is ahead, because it has skipped their waits
+        self._skipped_ns = 0
+        #: while it reads a backlog from the first event: the corrections in it
+        self._backlog: CurrentVersions | None = None
         self._committed_ns = store.clock.wall_ns
         self._runs = 0
         self.is_online = True
+        self._deploy(consumer)
         self._start()
 
     def _start(self) -> None:
@@ -290,13 +290,25 @@ class Task:
         self._graph = graph = mf.Graph(
             producer=producer, incarnation=self._runs.to_bytes(8), clock=self._store.clock
         )
-        build(graph.pipe(self._source), self._consumer.stages, *self._further).into(
-            self.output, name="stages"
-        )
+        self._build(graph)
         self._announcer = install_announcer(graph, self.output, 1, self._epoch)
         self._tap = graph.links.tap(self.output)
         self._offset, state = self._saved
         restore_state(graph, state)
+        self._repairs = Repairs(
+            graph, self._saved_repairs, Counter(), lambda: self._store.clock.wall_ns + self._skipped_ns
+        )
+        self._repairs.start(self._wiring, has_side_effects=False)
+        #: the repair that the last checkpoint has begun
+        self._begun: tuple[RepairPlan, Snapshot] | None = None
+
+    def _build(self, graph: mf.Graph) -> None:
+        pipe = build(graph.pipe(self._source), self._consumer.stages, *self._further, self._check.value)
+        pipe.into(self.output, name="stages")
+
+    def _deploy(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._wiring = OperatorWiring.of(self.name, self._build, None)
 
     def kill(self) -> None:
         self.close()
@@ -306,9 +318,26 @@ class Task:
         count, failures = self._graph.failures()
         if count and self._outcome.plan.loss != "dead letter":
             self._outcome.problems.append(f"{self.name}: {count} failures, such as {failures[0]}")
-        if any(gap.cause == "late" for *_, gap in take_gaps(self._graph)):
-            self._outcome.late.add(self.name)
+        self._take_gaps()
         self._graph.close()
+
+    def _take_gaps(self) -> dict[tuple[bytes, bytes, int], Gap]:
+        gaps = {(tag, producer, gap.id): gap for tag, producer, gap in take_gaps(self._graph)}
+        if any(gap.cause == "late" for gap in gaps.values()):
+            self._outcome.late.add(self.name)
+        return gaps
+
+    def redrive(self) -> None:
+        """Process its dead letters again. It has read all entries."""
+        for _, entry in self._store.of(self._source):
+            for event in (own for own in entry.events if own.value == INVALID and self._is_own(own)):
+                push_events(self._graph, entry.route, [event])
+                self._push_gap(entry, event, "dead_letter", is_filled=True)
+        self.commit()
+
+    def _push_gap(self, entry: Entry, event: mf.Event[float], cause: str, *, is_filled: bool = False) -> None:
+        if not event.provisional:
+            self._push(entry, event_gap(event, cause, is_filled), event.producer)
 
     def shed(self) -> None:
         shed_state(self._graph)
@@ -329,6 +358,7 @@ class Task:
         for stored_ns, entry in last.values():
             self._push(entry, Report().stored(stored_ns).encode(), entry.producer)
         end = len(self._store.entries) if end is None else end
+        self._backlog = CurrentVersions(event for entry in entries for event in entry.taken(self._applied))
         for place in sorted(dice.choices(range(end + 1), k=4)) if is_edited else ():
             self.read(dice, place)
             for entry in routes:
@@ -342,6 +372,7 @@ class Task:
         self.read(dice, end)
         for entry in routes:
             self._push(entry, Report().unread(None, False).encode(), STORE_PRODUCER)
+        self._backlog = None
         self.commit()
 
     def _push(self, entry: Entry, report: bytes, producer: bytes) -> None:
@@ -362,7 +393,7 @@ class Task:
         self._applied = dict(store.rewinds)
         store.rewinds[self._graph.producer] = (*store.rewinds.get(self._graph.producer, ()), since_ns)
         passed, self._saved = self._saved[0], (0, {})
-        self._consumer = consumer or self._consumer
+        self._deploy(consumer or self._consumer)
         self._since_ns = since_ns
         self.kill()
         (self.replay if self._outcome.plan.edit else self.read)(dice, passed)
@@ -377,12 +408,9 @@ class Task:
         graph = self._graph
         for stored_ns, entry in self._unread(len(self._store.entries) if end is None else end):
             set_storage_time(graph, stored_ns)
-            until_ns = _superseded_ns(entry, self._applied)
-            is_skipped = entry.is_recomputed and entry.state > len(self._applied.get(entry.producer, ()))
-            own = [event for event in entry.events if self._is_own(event)]
-            if taken := [event for event in own if event.time < until_ns and not is_skipped]:
-                push_events(graph, entry.route, taken)
-            if len(own) < len(entry.events) or entry.report:
+            until_ns = entry.superseded_ns(self._applied)
+            self._take(entry, list(filter(self._is_own, entry.taken(self._applied))))
+            if entry.report or not all(map(self._is_own, entry.events)):
                 report = entry.report or events_report(entry.events, stored_ns)
                 if until_ns < NEVER:
                     report = limit_report(report, until_ns, stored_ns)
@@ -390,6 +418,36 @@ class Task:
             if dice.random() < self._commits or stored_ns > self._committed_ns + COMMIT_NS_MAX:
                 self.commit()
         graph.advance()
+
+    def _take(self, entry: Entry, events: list[mf.Event[float]]) -> None:
+        """Revisions invalidate results, and the other events enter the graph."""
+        repairs = self._repairs
+        is_table = entry.given in self._wiring.table_inputs
+        if self._backlog is not None and not is_table:
+            events = without_revisions(self._backlog.select(events))
+        revisions = set(correction_indices(events, additions=repairs.covers_all))
+        for is_revision, run in groupby(enumerate(events), lambda pair: pair[0] in revisions):
+            alike = [event for _, event in run]
+            if not is_revision:
+                self._push_events(entry, alike)
+                continue
+            correct_table(self._graph, entry.given, alike)
+            for event in () if is_table else alike:
+                cause = Range(Keys("key", key_text(event)), event.time, event.time)
+                repairs.invalidate(entry.given, [(cause, event.producer)])
+                if not repairs.covers_all:
+                    self._push_gap(entry, event, "late")
+
+    def _push_events(self, entry: Entry, events: list[mf.Event[float]]) -> None:
+        """A task undoes the step of a dead letter, and reports a gap that a redrive can fill."""
+        may_fail = (
+            self._outcome.plan.is_redriven and not self._check.is_fixed and "/meter/" in entry.route.text
+        )
+        for fails, run in groupby(events, lambda event: may_fail and event.value == INVALID):
+            if fails:
+                self._push_gap(entry, next(run), "dead_letter")
+            else:
+                push_events(self._graph, entry.route, list(run))
 
     def _is_own(self, event: mf.Event[float]) -> bool:
         return _tag(event.device or event.key or "")[0] % len(self._producers) == self._partition
@@ -406,20 +464,83 @@ class Task:
         devices = self._store.devices if keeps_devices else None
         return take_progress(self._graph, self._announcer, siblings, False, devices)
 
+    def _drain(self) -> list[OutputBatch]:
+        address = self.output.address
+        batches = iter(self._tap.drain, None)
+        return [OutputBatch(address, own.first_seq, own.count, own.meta, own.payload, b"") for own in batches]
+
+    @property
+    def _is_replaying(self) -> bool:
+        return self._since_ns is not None or self._backlog is not None
+
+    def _results(self) -> list[mf.Event[float]]:
+        """Take the live results, and then the corrections of the repair that has run meanwhile."""
+        repairs = self._repairs
+        if self._begun is not None:
+            plan, snapshot = self._begun
+            self._begun = None
+            repairs.end(plan, asyncio.run(repair(plan, snapshot)))
+        repairs.collect()
+        live = self._drain()
+        for output in live:
+            repairs.past.record_time(batch_times(output.meta)[2], self._committed_ns)
+        live = [repairs.hold_back(output, is_prompt=not self._is_replaying) for output in live]
+        run = self._graph.producer, self._graph.incarnation
+        outputs = (*live, *repairs.publish(1 << 20, self._drain))
+        return [
+            e for own in outputs for e in batch_events(self.output, own.meta, own.payload, *run, (), None)
+        ]
+
+    def _begin_repair(self) -> None:
+        repairs = self._repairs
+        self._gaps |= self._take_gaps()
+        if repairs.has_open_ranges:
+            repairs.close_windows()
+        if self._is_replaying or repairs.invalid.taken or repairs.due_s > 0:
+            return
+        doubtful = [
+            Range.of_gap(gap)._replace(keys=Keys("device", device) if device else Keys("all"))
+            for (tag, *_), gap in self._gaps.items()
+            if gap.cause in UNSTORED and not gap.is_filled and self._wiring.has_stateful_stages
+            for device in [split_key(gap.key)[0] or self._store.devices.get(tag)]
+        ]
+        if (plan := repairs.begin(doubtful)) is not None:
+            snapshot = Snapshot(self._store, self._offset, self._applied, self._graph.producer, self._is_own)
+            self._begun = plan, snapshot
+
+    @property
+    def has_repair(self) -> bool:
+        """Whether a repair needs a checkpoint now."""
+        return self._begun is not None or self._repairs.due_s == 0
+
+    def settle(self) -> None:
+        """Take checkpoints until no repair is due. This stands for a long time."""
+        for _ in range(COMMITS_MAX):
+            self.commit()
+            if self._begun is None:
+                if (due_s := self._repairs.due_s) == math.inf:
+                    return
+                self._skipped_ns += math.ceil(due_s * SECOND)
+        raise AssertionError(f"the repairs of {self.name} do not end: {list(self._repairs.invalid)}")
+
     def commit(self) -> None:
         producer = self._graph.producer
         state = len(self._store.rewinds.get(producer, ()))
         entry = Entry(self.output, self.output, None, producer, [], b"", state, self._since_ns is not None)
         siblings = [producer for producer in self._producers if producer != entry.producer]
-        has_news = progress_interval(self._graph, self._announcer) is not None
+        events = self._results()
+        interval_ns = progress_interval(self._graph, self._announcer)
+        # While a result is provisional until its repair, only urgent news is reported.
+        is_held = self._repairs.waiting_since_ns("awaited") is not None
+        has_news = interval_ns == 0 or (interval_ns is not None and not is_held)
         before, after = self._take_progress(siblings) if has_news else ([], [])
         entries = [entry._replace(report=report) for report in before]
-        while (batch := self._tap.drain()) is not None:
-            events = _events(self.output, batch, batch.meta, None)
-            if published := [e for e in events if self._since_ns is None or e.time >= self._since_ns]:
-                entries.append(entry._replace(events=published))
+        if published := [e for e in events if self._since_ns is None or e.time >= self._since_ns]:
+            entries.append(entry._replace(events=published))
         self._store.add(entries + [entry._replace(report=report) for report in after])
+        self._begin_repair()
         self._saved = (self._offset, capture_state(self._graph))
+        self._saved_repairs = self._repairs.parts
         self._committed_ns = self._store.clock.wall_ns
 
 
@@ -443,8 +564,11 @@ class _Run:
         if plan.layout == "source":
             self._devices = dict.fromkeys(plan.clocks, self._devices[VICTIM])
         #: the readings of the devices that cannot reach their source
-        self._buffers: dict[str, list[Reading]] = {}
+        self._buffers: dict[str, list[Reading | Correction]] = {}
         self._loses_next = False
+        self._check = Check()
+        #: by the `id` of a reading: its route and its event
+        self._published: dict[int, tuple[Entry, mf.Event[float]]] = {}
         self._refilled_ns = 0
         self._workers: dict[str, list[Task]] = {}
         source = input_route(plan, 0)
@@ -461,7 +585,9 @@ class _Run:
 
     def _tasks_of(self, name: str, consumer: Consumer, source: mf.Route[Any]) -> list[Task]:
         tasks = [
-            Task(name, partition, consumer, source, store=self._store, outcome=self._outcome)
+            Task(
+                name, partition, consumer, source, store=self._store, outcome=self._outcome, check=self._check
+            )
             for partition in range(consumer.partitions or 1)
         ]
         for task in tasks:
@@ -483,28 +609,20 @@ class _Run:
             self._continue_rewinds(dice)
         for task in self._tasks:
             task.read(dice)
-            task.commit()
+            task.settle()
         self._store.refill(self._refilled_ns)
-        self._tasks_of(REPLAY, Consumer(plan.stages), input_route(plan, 0))[0].replay(dice)
+        (task,) = self._tasks_of(REPLAY, Consumer(plan.stages), input_route(plan, 0))
+        task.replay(dice)
+        task.settle()
         for name in (*map(consumer_name, range(len(plan.consumers))), PROMPT, REPLAY):
             self._collect(name)
         return self._outcome
 
     def _collect(self, name: str) -> None:
-        route = output_route(name)
-        entries = [(ns, entry) for ns, entry in self._store.entries if entry.given == route]
-        self._outcome.stored[name] = [
-            event
-            for _, entry in entries
-            for event in entry.events
-            if event.time < _superseded_ns(entry, self._store.rewinds)
-        ]
-        gaps: dict[tuple[bytes, int], Gap] = {}
-        for stored_ns, entry in (pair for pair in entries if pair[1].report):
-            until_ns = _superseded_ns(entry, self._store.rewinds)
-            report = entry.report if until_ns == NEVER else limit_report(entry.report, until_ns, stored_ns)
-            gaps |= {(entry.producer, gap.id): gap for gap in report_gaps(report)}
-        self._outcome.gaps[name] = [_reported(gap) for gap in gaps.values() if not gap.is_filled]
+        entries = self._store.of(output_route(name))
+        rewinds = self._store.rewinds
+        self._outcome.stored[name] = [event for _, entry in entries for event in entry.taken(rewinds)]
+        self._outcome.gaps[name] = list(map(_reported, open_gaps(entries, rewinds)))
         for stored_ns, entry in entries if name == PROMPT else ():
             for event in entry.events:
                 self._outcome.record_result(event, stored_ns)
@@ -528,11 +646,15 @@ class _Run:
                 task.rewind(dice)
             self._outdated += 1
 
-    def _do(self, step: Reading | Fault | Rewind) -> None:
+    def _do(self, step: Step) -> None:
         if isinstance(step, Rewind):
             self._rewinds.append(step)
         elif isinstance(step, Reading):
             self._publish(step)
+        elif isinstance(step, Correction):
+            self._correct(step)
+        elif step.what == "redrive":
+            self._redrive()
         elif step.what == "deploy" and (edit := self._plan.edit):
             self._rewinds.append(Rewind(step.at_s, edit.consumer, edit.old_stages, step.at_s))
         elif step.what == "refill":
@@ -555,12 +677,30 @@ class _Run:
         side = plan.route_side(reading)
         routes = input_route(plan, side), input_route(plan, side, reading.device)
         entry = Entry(*routes, reading.device if plan.layout == "fleet" else None, writer.producer, [])
-        age = plan.ages[reading.device] if reading.side < 2 else "unbounded"
-        writer.publish(
-            entry, Row(None, reading.key, time_ns, float(reading.value)), age, is_lost=self._loses_next
+        row = Row(None, reading.key, time_ns, float(reading.value))
+        self._published[id(reading)] = (
+            entry,
+            writer.publish(entry, row, plan.age_of(reading), is_lost=self._loses_next),
         )
         self._loses_next = False
         self._outcome.record(reading, time_ns)
+
+    def _correct(self, correction: Correction) -> None:
+        device = correction.reading.device
+        if device in self._buffers:
+            self._buffers[device].append(correction)
+            return
+        entry, event = self._published[id(correction.reading)]
+        self._devices[device].correct(entry, event, correction.value, self._plan.age_of(correction.reading))
+        self._outcome.correct(correction, event.time)
+
+    def _redrive(self) -> None:
+        tasks = [task for task in self._tasks if task.name in (consumer_name(0), PROMPT)]
+        for task in tasks:
+            task.read(Random(self._plan.seed))
+        self._check.is_fixed = True
+        for task in tasks:
+            task.redrive()
 
     def _inject(self, what: str, device: str) -> None:
         writer = self._devices[device]
@@ -569,8 +709,8 @@ class _Run:
                 self._buffers[device] = []
             case "disconnect" | "reconnect":
                 writer.is_online = what == "reconnect"
-                for reading in self._buffers.pop(device, ()):
-                    self._publish(reading)
+                for step in self._buffers.pop(device, ()):
+                    self._do(step)
             case "kill":
                 writer.kill()
             case "lose" | "reject":
@@ -597,5 +737,7 @@ class _Run:
         for task in self._tasks:
             if task.is_online and (dice.random() < task.reads or is_quiet):
                 task.read(dice)
-                if is_quiet or task.name == PROMPT:
+                if is_quiet:
+                    task.settle()
+                elif task.name == PROMPT or task.has_repair:
                     task.commit()

@@ -75,11 +75,18 @@ HIGH: Final = 5
 
 
 def tariff(key: str | None) -> float:
-    """Return the row of a key in the table of `lookup`."""
+    """Return the first row of a key in the table of `lookup`."""
     return 9.0 if key and key.endswith("b") else 6.0
 
 
-def results(stages: Iterable[Stage], rows: Sequence[Row], right: Sequence[Row]) -> list[Row]:
+def _price(row: Row, table: Sequence[Row]) -> float:
+    versions = [own for own in table if own[:2] == row[:2] and own.time <= row.time]
+    return max(reversed(versions), key=lambda own: own.time).value if versions else tariff(row.key)
+
+
+def results(
+    stages: Iterable[Stage], rows: Sequence[Row], right: Sequence[Row], table: Sequence[Row] = ()
+) -> list[Row]:
     """Return the results of a pipeline.
 
     :param rows: its input, with the rows of each producer in the order in which they were published
@@ -95,7 +102,7 @@ def results(stages: Iterable[Stage], rows: Sequence[Row], right: Sequence[Row]) 
         elif stage.kind == "join":
             rows = list(_pairs(stage, rows, right))
         elif stage.kind == "lookup":
-            rows = [row._replace(value=row.value + tariff(row.key)) for row in rows]
+            rows = [row._replace(value=row.value + _price(row, table)) for row in rows]
         elif stage.kind not in ("check", "handler", "union"):
             rows = [result for of_key in _by_key(rows) for result in _KEYED[stage.kind](stage, of_key)]
     return list(rows)
@@ -283,8 +290,8 @@ _KEYED: Final[dict[str, Callable[[Stage, list[Row]], Iterable[Row]]]] = {
     "hysteresis": _expiring(_alarms),
     "alarm": _delayed_alarms,
     "take": _expiring(lambda stage, rows: rows[: stage.span]),
-    "debounce": lambda stage, rows: (run[-1] for run in _runs(rows, stage.span_ns)),
-    "throttle": lambda stage, rows: (period[0] for period in _periods(stage, rows)),
-    "coalesce_latest": lambda stage, rows: (period[-1] for period in _periods(stage, rows)),
-    "sample": lambda stage, rows: {row.time // stage.span_ns: row for row in rows}.values(),
+    "debounce": _in_time_order(lambda stage, rows: (run[-1] for run in _runs(rows, stage.span_ns))),
+    "throttle": _in_time_order(lambda stage, rows: (period[0] for period in _periods(stage, rows))),
+    "coalesce_latest": _in_time_order(lambda stage, rows: (period[-1] for period in _periods(stage, rows))),
+    "sample": _in_time_order(lambda stage, rows: {row.time // stage.span_ns: row for row in rows}.values()),
 }

@@ -3,7 +3,8 @@
 from typing import Final, NamedTuple
 
 from testing.tests.differential.oracle import Stage
-from testing.tests.differential.plan import COPY, Plan
+from testing.tests.differential.pipelines import is_repaired
+from testing.tests.differential.plan import CLOSED, COPY, Plan
 
 #: The name of the consumer that starts after the last event, and has all stages without routes between them.
 REPLAY: Final = "replay"
@@ -35,7 +36,7 @@ class Output(NamedTuple):
     @property
     def chain(self) -> list[str]:
         """The consumers from the devices to this output."""
-        if self.name in (REPLAY, PROMPT):
+        if self.name in (REPLAY, PROMPT, CLOSED):
             return [self.name]
         return [*map(consumer_name, range(self._count - 1)), self.name]
 
@@ -49,6 +50,10 @@ class Output(NamedTuple):
         """Whether the plan rewinds it, or a consumer before it."""
         rewound = {consumer_name(rewind.consumer) for rewind in self.plan.rewinds}
         return bool(rewound) if self.name == COPY else not rewound.isdisjoint(self.chain)
+
+    @property
+    def is_repaired(self) -> bool:
+        return is_repaired(self.stages)
 
     def has(self, *kinds: str) -> bool:
         return any(stage.kind in kinds for stage in self.stages)

@@ -1,6 +1,8 @@
 """Draws pipelines whose results do not depend on the order of the store."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from random import Random
 from typing import Final
 
@@ -19,6 +21,8 @@ _BY_TIME: Final = ("expiring_scan", "tours", "debounce", "throttle", "sample", "
 KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *BY_ORDER, *_BY_TIME)
 #: `hysteresis` with delays. It is drawn only on request, so that the other seeds keep their pipelines.
 ALARM: Final = "alarm"
+#: The stages whose state has no bound in time, so that their results are tainted instead of repaired.
+_UNBOUNDED: Final = (*BY_ORDER, *_SORTED, "expiring_scan", "tours", "buckets", ALARM)
 #: The stages that can fire early.
 TIMERS: Final = (
     *("session", "buckets", "tours", "sorted_tours", "debounce", "sample", "coalesce_latest"),
@@ -139,6 +143,27 @@ def _draw_memory(dice: Random, stage: Stage, stream: Stream) -> Stage:
     if stage.aggregate not in ("min", "max") and dice.random() < 0.3:
         stage = replace(stage, is_outer=True, expire_s=dice.choice((5, 30)))
     return stage
+
+
+def is_repaired(stages: Sequence[Stage]) -> bool:
+    """Return whether no stage has unbounded state, or paces what a waiting lookup releases in any order."""
+    kinds = [stage.kind for stage in stages if stage.kind not in ("map", "filter", "key_by")]
+    return not any(kind in _UNBOUNDED for kind in kinds) and not any(
+        first == "lookup" and second in _BY_TIME for first, second in pairwise(kinds)
+    )
+
+
+def is_unsorted(stage: Stage) -> bool:
+    """Return whether a stage with unbounded state takes its input in the order of the store."""
+    return stage.kind in _UNBOUNDED and not stage.out_of_orderness_s
+
+
+def needs_ascending_times(stages: Sequence[Stage]) -> bool:
+    """Return whether a stage takes its input in the order of the store, and yet depends on its times."""
+    return not is_repaired(stages) and any(
+        stage.kind in _BY_TIME or (is_unsorted(stage) and (stage.kind not in BY_ORDER or stage.expire_s))
+        for stage in stages
+    )
 
 
 def delay_s(stage: Stage) -> int:

@@ -61,6 +61,8 @@ VICTIM: Final = "truck-2"
 #: The site of the last consumer, and the name of its copy behind a link.
 HOME: Final = "local"
 COPY: Final = "copy"
+#: The name of a further consumer with all stages, whose past is closed while it runs.
+CLOSED: Final = "closed"
 #: In a plan with such a copy, this node publishes a table of prices on this side.
 OFFICE: Final = "office"
 PRICES: Final = 3
@@ -83,15 +85,25 @@ class Reading(NamedTuple):
     value: float
     #: None if the node stamps the event
     time_s: int | None
+    #: why it may come after its results: `late`, `backfill`, `backlog` or `version`
+    cause: str = ""
 
     @property
     def event_s(self) -> int:
         return self.at_s if self.time_s is None else self.time_s
 
 
+class Correction(NamedTuple):
+    """A device replaces one of its readings, or withdraws it."""
+
+    at_s: int
+    reading: Reading
+    value: float | None
+
+
 class Fault(NamedTuple):
     at_s: int
-    #: `disconnect`, `reconnect`, `kill`, `refill`, `image`, `deploy`, or one of `LOSSES`
+    #: `disconnect`, `reconnect`, `kill`, `refill`, `image`, `deploy`, `redrive`, `close`, or one of `LOSSES`
     what: str
     #: a device, `broker`, `link`, `worker-N` for what runs the consumer with this number, or a part of `Link`
     who: str
@@ -146,6 +158,9 @@ class Link(NamedTuple):
     recovered_s: int
 
 
+type Step = Reading | Fault | Correction | Rewind
+
+
 @dataclass(frozen=True)
 class Plan:
     seed: int
@@ -167,7 +182,7 @@ class Plan:
     #: the steps of that loss, the table, and the ends of all outages
     frame: tuple[Reading | Fault, ...]
     #: the other readings and faults. The rule holds for any subset of them
-    body: tuple[Reading | Fault, ...]
+    body: tuple[Reading | Fault | Correction, ...]
     #: all results before this time must be final in the end
     horizon_s: int
     #: the end of the run, which is late enough for that
@@ -175,6 +190,8 @@ class Plan:
     rewinds: tuple[Rewind, ...] = ()
     link: Link | None = None
     edit: Edit | None = None
+    #: the results of `CLOSED` before this time are closed at the fault `close`
+    closed_s: int | None = None
 
     @property
     def stages(self) -> tuple[Stage, ...]:
@@ -197,6 +214,9 @@ class Plan:
     def age_s(self, device: str) -> int:
         return age if isinstance(age := self.ages[device], int) else 0
 
+    def age_of(self, reading: Reading) -> int | str:
+        return self.ages[reading.device] if reading.side < 2 else "unbounded"
+
     def is_watched(self, since_s: float, until_s: float) -> bool:
         return all(second in self.watched for second in range(int(since_s), int(until_s) + 2))
 
@@ -205,9 +225,22 @@ class Plan:
         return range(2 if any(stage.kind == "join" for stage in self.stages) else 1)
 
     @cached_property
-    def steps(self) -> list[Reading | Fault | Rewind]:
-        steps: list[Reading | Fault | Rewind] = [*self.frame, *self.body, *self.rewinds]
+    def steps(self) -> list[Step]:
+        steps: list[Step] = [*self.frame, *self.body, *self.rewinds]
+        # A reduced plan may lack the reading of a correction.
+        known = set(map(id, self.body))
+        steps = [step for step in steps if not isinstance(step, Correction) or id(step.reading) in known]
         return sorted(steps, key=lambda step: step.at_s)
+
+    @cached_property
+    def late(self) -> list[Reading]:
+        """The readings and the rows of tables that are drawn as late, or are corrected."""
+        corrected = [step.reading for step in self.steps if isinstance(step, Correction)]
+        return [*corrected, *(step for step in self.steps if isinstance(step, Reading) and step.cause)]
+
+    @property
+    def is_redriven(self) -> bool:
+        return any(isinstance(step, Fault) and step.what == "redrive" for step in self.frame)
 
     def readings(self, device: str) -> list[Reading]:
         """Return what a device publishes, without tables."""

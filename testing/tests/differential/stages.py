@@ -1,7 +1,7 @@
 """The routes of a plan, and its stages as Meshfold pipelines and gateway files."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -59,7 +59,11 @@ def _with_choices(stages: Sequence[Stage]) -> Iterator[Stage]:
 
 
 def build(
-    pipe: Pipeline[Any, Any], stages: Sequence[Stage], right: mf.Route[float], table: mf.Route[float]
+    pipe: Pipeline[Any, Any],
+    stages: Sequence[Stage],
+    right: mf.Route[float],
+    table: mf.Route[float],
+    check: Callable[[float], float],
 ) -> Pipeline[Any, Any]:
     for stage in _with_choices(stages):
         if stage.aggregate:
@@ -78,6 +82,8 @@ def build(
         elif stage.kind == "join":
             combine = mf.value[0] + mf.value[1] * 100
             pipe = pipe.interval_join(right, f"{stage.span}s", combine, **_time_options(stage))
+        elif stage.kind == "check":
+            pipe = pipe.map(check)
         elif stage.kind == "union":
             pipe = pipe.union(right)
         elif stage.kind == "lookup":
@@ -124,8 +130,6 @@ def _other(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[Any, Any]:
     match stage.kind:
         case "final":
             pipe = pipe.results("final")
-        case "check":
-            pipe = pipe.map(_check)
         case "map":
             pipe = pipe.map(lambda value: value * 2) if stage.in_python else pipe.map(mf.value * 2)
         case "filter":
@@ -162,10 +166,15 @@ def _other(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[Any, Any]:
     return pipe
 
 
-def _check(value: float) -> float:
-    if value == INVALID:
-        raise ValueError("the value is out of range")
-    return value
+class Check:
+    """The function of the stage `check`, which fails for one value until it is fixed."""
+
+    is_fixed = False
+
+    def value(self, value: float) -> float:
+        if value == INVALID and not self.is_fixed:
+            raise ValueError("the value is out of range")
+        return value
 
 
 def _combine(left: float, right: float | None) -> float:

@@ -1,5 +1,6 @@
 """The check rejects a run that passes, once its results or its gaps are damaged."""
 
+from collections import Counter
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -7,14 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from testing.tests.differential.allowances import ALLOWANCES, Flaw
+from testing.tests.differential.allowances import Flaw
 from testing.tests.differential.check import Verdict, plan_of, verdict_of
 from testing.tests.differential.comparison import NOTHING_COMPARED
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.oracle import SECOND
-from testing.tests.differential.outcome import Outcome, ReportedGap
+from testing.tests.differential.outcome import Outcome, ReportedGap, row_of
 from testing.tests.differential.outputs import consumer_name
-from testing.tests.differential.plan import DAY_S, Fault
+from testing.tests.differential.plan import CLOSED, DAY_S, Fault
 
 pytestmark = pytest.mark.slow
 
@@ -24,6 +25,7 @@ SEEDS = {"": 8, "lose": 15, "reject": 4, "replace": 18}
 #: The other one has `distinct`, whose tainted rows may differ.
 EXACT = ("", "reject", "replace")
 FIELDS = ("id", "device", "key", "time", "value", "provisional", "taints", "producer", "result_id")
+FIELDS += ("replaces", "withdrawn", "version")
 EVERYTHING = ReportedGap("lost", None, None, None, None)
 
 
@@ -52,9 +54,8 @@ def final_result(outcome: Outcome):
     """Return a result and all others. It is tainted if the plan has a loss."""
     events = outcome.stored[NAME]
     is_tainted = bool(outcome.plan.loss)
-    event = next(
-        own for own in events if not own.provisional and ("STATE_PARTIAL" in own.taints) == is_tainted
-    )
+    first = (own for own in outcome.content(NAME) if not own.replaces)
+    event = next(own for own in first if ("STATE_PARTIAL" in own.taints) == is_tainted)
     return event, [own for own in events if own is not event]
 
 
@@ -116,12 +117,31 @@ def test_a_loss_without_its_marks_is_found():
     assert_rejected(outcome, Flaw.NO_GAP, events=events, gaps=[])
 
 
-def test_a_wrong_row_behind_a_late_reading_is_a_known_bug_only_if_that_was_reported():
-    outcome = run_on_engine(plan_of(39))
-    assert verdict_of(outcome).bugs == [ALLOWANCES[0].reason]
-    verdict = verdict_of(replace(outcome, late=set()))
-    assert verdict.differences
-    assert not verdict.bugs
+def test_a_row_that_was_not_repaired_is_found_even_if_it_is_tainted():
+    outcome = passing("")
+    events = outcome.stored[NAME]
+    assert any(event.replaces for event in events)
+    assert_rejected(outcome, Flaw.NO_TAINT, events=[event for event in events if not event.replaces])
+    tainted = [changed(event, taints={"STATE_PARTIAL"}) if event.replaces else event for event in events]
+    assert_rejected(outcome, Flaw.TAINTED, events=tainted)
+
+
+def test_a_closed_row_that_changes_and_a_difference_that_is_not_listed_are_found():
+    outcome = passing("")
+    right = outcome.content(NAME)
+    first = [event for event in outcome.stored[NAME] if not (event.provisional or event.replaces)]
+    rows, right_rows = (Counter(map(row_of, events)) for events in (first, right))
+    listed = [*((row, None) for row in rows - right_rows), *((None, row) for row in right_rows - rows)]
+    plan = replace(outcome.plan, closed_s=outcome.plan.close_s)
+
+    def differences(events, listed) -> str:
+        stored = outcome.stored | {CLOSED: events}
+        closed = replace(outcome, plan=plan, stored=stored, when_closed=first, listed=listed)
+        return " ".join(verdict_of(closed).differences)
+
+    assert not differences(first, listed)
+    assert "wrong" in differences(first, [])
+    assert "changed after they were closed" in differences(outcome.stored[NAME], [])
 
 
 def test_a_run_that_compares_no_row_fails():

@@ -13,7 +13,7 @@ from testing.tests.differential.edit_plan import EDITS
 from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
-from testing.tests.differential.plan import DAY_S, LOSSES, Fault, Reading, draw_plan
+from testing.tests.differential.plan import DAY_S, LOSSES, Correction, Fault, Reading, draw_plan
 
 pytestmark = pytest.mark.slow
 
@@ -25,14 +25,14 @@ LINK_SEED = 12
 #: By their options: the seeds that must fail, and only because of the bugs among the allowances.
 EXPECTED_FAILURES: dict[tuple[Option, ...], set[int]] = {
     (): {
-        # A late reading does not change a final result.
-        *(39, 40, 98, 102, 232, 295, 500_275, 601_163, 820_500, 930_324, 930_877, 960_703, 4_200_484),
-        # Nor does one that a timer has not waited for.
-        *(28, 29, 77_130, 77_222, 500_349, 500_586, 820_403),
+        # Behind unbounded state, a timer has not waited for a reading.
+        *(28, 29, 77_222, 500_275, 500_586, 820_403, 4_200_484),
+        # A gap stays although the result that it stands for was repaired.
+        *(82, 77_130),
         # A device has lost readings of which no reader knows.
         *(103, 4_200_347),
     },
-    ("rewinds",): {14, 32, 39, 500_388, 600_929, 601_163, 930_324, 4_200_215, 4_200_437},
+    ("rewinds",): {4_200_215},
 }
 
 
@@ -181,6 +181,15 @@ def test_the_seeds_draw_every_stage_and_loss_and_an_outage_of_a_week() -> None:
         if isinstance(begin, Fault) and begin.what == "disconnect" and begin.who in plan.clocks
     ]
     assert 7 * DAY_S <= max(outages_s) < 8 * DAY_S
+
+
+def test_the_seeds_draw_every_cause_of_a_repair() -> None:
+    plans = list(map(plan_of, ENGINE_SEEDS))
+    assert {own.cause for plan in plans for own in plan.late} >= {"late", "backfill", "backlog", "version"}
+    corrections = [step for plan in plans for step in plan.steps if isinstance(step, Correction)]
+    assert {step.value is None for step in corrections} == {True, False}
+    assert any(plan.is_redriven for plan in plans)
+    assert plan_of(5, ["mesh"]).closed_s is not None
 
 
 def test_the_seeds_check_when_results_appear() -> None:
