@@ -36,7 +36,8 @@ impl Engine {
         let (parents, truncated) = self.without_intermediate(parents.into());
         let taints = inherited.taints | self.routes[route].marks | truncated;
         self.routes[route].next_seq += 1;
-        self.routes[route].has_given_times |= input.is_dated;
+        // A correction has the time of its reading, which says nothing of the clock of later ones.
+        self.routes[route].has_given_times |= input.is_dated && input.replaces.is_none();
         let mut origin = Origin::LOCAL;
         if self.routes[route].has_given_times && crate::key::device(input.key.as_deref()).is_some()
         {

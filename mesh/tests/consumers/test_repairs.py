@@ -111,6 +111,20 @@ async def test_a_reading_is_corrected_and_withdrawn(simulated_mesh: SimulatedMes
     assert (await books.history(MINUTES, until=shop.at(120)))[-1].is_correction
 
 
+@pytest.mark.parametrize("is_stamped", [True, False])
+async def test_a_correction_does_not_change_whether_the_clock_closes_windows(
+    simulated_mesh: SimulatedMesh, is_stamped: bool
+) -> None:
+    till, books = await simulated_mesh.start("till", ("books", summing()))
+    first = await till.publish(SALES, 10, key="tea", time=None if is_stamped else time.time_ns())
+    till = await simulated_mesh.restart(till)
+
+    await till.replace(SALES, first.id, 15)
+    await simulated_mesh.advance("3m")
+
+    assert list((await Shop(simulated_mesh).rows(books)).values()) == [15] * is_stamped
+
+
 async def test_a_handler_gets_one_right_result_of_a_window_that_was_corrected_while_open(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -39,7 +39,7 @@ from meshfold_mesh.live.base import Level, Publisher
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
-from meshfold_native import Batch, running_turn, set_batch_origins, take_given_times
+from meshfold_native import Batch, batch_corrections, running_turn, set_batch_origins, take_given_times
 from meshfold_security import Keyring
 from meshfold_security.stamps import Stamp
 
@@ -213,6 +213,9 @@ class DurablePublisher(Publisher):
             return None
         if take_given_times(self._me.graph, self.route) and not writer.source:
             writer.is_stamped = False
+        elif not writer.source and writer.is_stamped and not self.reporter.is_stamping(0):
+            # A correction does not show who stamps the readings, so it cannot begin a stamped run.
+            writer.is_stamped = not batch_corrections(batch.meta)
         now_ns = self.reporter.record_events(writer, rows)
         if writer.is_stamped:
             meta = self.reporter.ordered(writer.source, batch)
