@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from meshfold_core.operators.layers import Piece
     from meshfold_core.operators.operator import Installed
 
-__all__ = ("realigned", "shapes_of")
+__all__ = ("is_significant", "realigned", "shapes_of")
 
 
 def shapes_of(installed: Installed, folds: int) -> tuple[str, ...]:
@@ -40,7 +40,7 @@ def _shape(kind: str, settings: dict[str, Any]) -> str:
     if kind == "foreign":
         ways = (function.partition(" ")[0] for function in settings["functions"])
         return " ".join(f"{way} by a function" for way in ways if way not in ("map", "filter"))
-    kept = {name: setting for name, setting in sorted(settings.items()) if _matters(name)}
+    kept = {name: setting for name, setting in sorted(settings.items()) if is_significant(name)}
     if kind in ("with_time", "sort"):
         # The timers and the expiry belong to the function.
         kept = {"clock": {name: setting for name, setting in kept["clock"].items() if name != "early"}}
@@ -48,8 +48,11 @@ def _shape(kind: str, settings: dict[str, Any]) -> str:
     return "" if traits and traits.is_plain else f"{kind} {json.dumps(kept)}".removesuffix(" {}")
 
 
-def _matters(setting: str) -> bool:
-    """`since` is the time at which a watchdog was installed. `filters` adds a state that may be absent."""
+def is_significant(setting: str) -> bool:
+    """Return whether a change of a setting is a change of its stage.
+
+    `since` is the time at which a watchdog was installed. `filters` adds a state that may be absent.
+    """
     return setting not in ("since", "filters", "update_every") and not setting.endswith("_max")
 
 

@@ -795,7 +795,8 @@ class Node:
             mapping from each partitioned input to its key. The remaining inputs are broadcast to all
             partitions
         :param key_version: the version of the functions in `key_by`. Change it if an edit gives some events
-            another key. The partitions are then reassigned, and the state is rebuilt
+            another key. The partitions are then reassigned, and the state is rebuilt. Without partitions, it
+            only keeps late input from recomputing the earlier results
         :param outputs: the routes to publish to the mesh. Defaults to all routes that the operators write,
             except those in the layer `internal`
         :param lease: with failover, the time after which another node takes over from a failed one, from 0.2

@@ -10,6 +10,7 @@ from meshfold_mesh.base.partition_key import Key
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keys import PartitionBy, Partitioner
+from meshfold_mesh.consumers.pipelines.analysis.actor_changes import digest
 from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring, pipeline_spec
 
@@ -23,7 +24,8 @@ def pipeline_tasks(
 
     :raises WiringError: if `key_by` does not fit the inputs or the stages
     """
-    wiring = replace(wiring, retry=options.retry or wiring.retry)
+    program = digest((wiring.program, options.key_version))
+    wiring = replace(wiring, retry=options.retry or wiring.retry, program=program)
     if wiring.remote_ports and options.failover:
         raise WiringError(
             f"the actors of {options.name} are placed on nodes, so it cannot move to another one",

@@ -36,6 +36,7 @@ from meshfold_mesh.consumers.pipelines.analysis.actor_changes import actor_defin
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import is_stateful, is_stateless, uses_clock
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import OutputProgress
+from meshfold_mesh.consumers.pipelines.analysis.program_digest import program_digest
 from meshfold_mesh.consumers.pipelines.analysis.route_selection import RouteSelection
 from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
     RebuildNeeds,
@@ -133,6 +134,8 @@ class OperatorWiring:
     #: see `TaskSpec`
     filtered_outputs: frozenset[str] = frozenset()
     widths_ns: Mapping[str, int] = field(default_factory=dict[str, int])
+    #: Unlike `version`, it also differs after an edit of a function or an expression.
+    program: bytes = b""
 
     @property
     def has_actors(self) -> bool:
@@ -230,6 +233,7 @@ class OperatorWiring:
                 private_routes=frozenset(part.output_routes).union(actors.routes).difference(written),
                 filtered_outputs=frozenset(r.address for r in written if filters_windows(dependencies, r)),
                 widths_ns=window_widths(dependencies, written),
+                program=digest((version, program_digest(graph, dependencies, written) if inputs else b"")),
             )
 
 

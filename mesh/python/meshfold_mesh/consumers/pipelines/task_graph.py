@@ -198,13 +198,13 @@ class TaskGraph:
             past.closed_ns = max(past.closed_ns, next_ns)
             if newest_ns is not None:
                 past.record_time(0, 0)
-        elif past.version != self.spec.version:
+        elif past.version != task.wiring.program:
             past.kept_ns = max(past.kept_ns, next_ns)
         start = self.spec.start
         if repairs.is_new and start is not None and start.position.event_time_ns is not None:
             past.start_ns = min(start.position.event_time_ns, now_ns if newest_ns is not None else LAST_NS)
         past.producer = self._checkpoints.producer
-        past.version = self.spec.version
+        past.version = task.wiring.program
         repairs.closed_after_ns = self.spec.closed_after_ns
         repairs.is_rebuilding = self.replay.is_silent
         repairs.start(task.wiring, has_side_effects=task.has_side_effects)

@@ -1,0 +1,48 @@
+"""A digest of all that the results of a pipeline are computed with. It does not decide about its state."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from meshfold_core.graph import Graph
+from meshfold_core.model.route import Route
+from meshfold_core.operators.operator import Installed
+from meshfold_core.operators.stage_shapes import is_significant
+from meshfold_core.schema.json_codec import JsonCodec
+from meshfold_core.schema.value_classes import classes_in
+from meshfold_mesh.consumers.pipelines.analysis.actor_changes import digest
+from meshfold_mesh.consumers.pipelines.analysis.code_digest import code_digest
+from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
+from meshfold_native import notes
+
+__all__ = ("program_digest",)
+
+#: The functions of an actor that are none of its stages.
+_HOOKS: Final = ("failed", "state", "wake", "tick")
+
+
+def _stages(installed: Installed) -> list[object]:
+    """Return the settings of the stages, without the names of their functions."""
+    return [
+        (stage["kind"], sorted(own for own in stage["with"].items() if is_significant(own[0])))
+        if stage["kind"] != "foreign"
+        else [function.partition(" ")[0] for function in stage["with"]["functions"]]
+        for stage in installed.spec["stages"]
+    ]
+
+
+def program_digest(graph: Graph, wiring: Dependencies, outputs: Sequence[Route[Any]]) -> bytes:
+    """Return the digest of the settings and the functions of the operators that lead to some outputs."""
+    installed = notes(graph)
+    operators, routes = wiring.upstream(outputs)
+    codecs = (route.schema.codec for route in routes)
+    classes = {kind for own in codecs if isinstance(own, JsonCodec) for kind in classes_in(own.declared)}
+    digests: list[bytes] = []
+    for name in operators:
+        info = wiring.operators[name]
+        if isinstance(note := installed.get(info.id), Installed) and info.label != "connect":
+            settings = wiring.actors[name].definition if name in wiring.actors else _stages(note)
+            functions = [function for run in note.functions for way, function in run if way not in _HOOKS]
+            code = code_digest(functions, classes) if functions else b""
+            ends = [route.address if route in outputs else "" for route in note.routes]
+            digests.append(digest((settings, code, ends)))
+    return digest(sorted(digests))
