@@ -36,7 +36,7 @@ class Meters(Member):
             minutes = range(60 * hour, 60 * hour + (60 if hour < hours else 1))
             times = [self.start_ns + minute * MINUTE_NS for minute in minutes for _ in keys]
             await self.node.publish_many(KWH, [1.0] * len(times), keys=keys * len(minutes), times=times)
-        await self.node.publish(KWH, 0.0, key=keys[0], time=times[-1], until="broker")
+        await self.node.publish(KWH, 0.0, key=keys[0], time=self.start_ns + hours * HOUR_NS, until="broker")
 
     async def publish_late(self, hour: int, meter: int) -> None:
         await self.node.publish(KWH, 1000.0, key=f"meter-{meter}", time=self.start_ns + hour * HOUR_NS)

@@ -47,10 +47,12 @@ def _are_close(first: object, second: object) -> bool:
     if isinstance(first, float) and isinstance(second, float):
         return math.isclose(first, second, rel_tol=TOLERANCE) or (math.isnan(first) and math.isnan(second))
     if isinstance(first, dict) and isinstance(second, dict):
-        own, other = cast("dict[object, object]", first), cast("dict[object, object]", second)
+        own = cast("dict[object, object]", first)
+        other = cast("dict[object, object]", second)
         return own.keys() == other.keys() and all(_are_close(own[name], other[name]) for name in own)
     if isinstance(first, list | tuple) and isinstance(second, list | tuple):
-        values, others = cast("Sequence[object]", first), cast("Sequence[object]", second)
+        values = cast("Sequence[object]", first)
+        others = cast("Sequence[object]", second)
         return len(values) == len(others) and all(map(_are_close, values, others, strict=True))
     return first == second
 

@@ -176,8 +176,8 @@ class InvalidRanges:
                 (keyed[keys.text] if keys.scope == "key" else wide).append(own)
 
         def find(key: str | None, time_ns: int) -> Invalid | None:
-            found = (own for own in (*keyed.get(key, ()), *wide) if own.results.has(key, time_ns))
-            return min(found, key=lambda own: own.is_loss, default=None)
+            ranges = (own for own in (*keyed.get(key, ()), *wide) if own.results.has(key, time_ns))
+            return min(ranges, key=lambda own: own.is_loss, default=None)
 
         return find
 

@@ -159,12 +159,12 @@ class RepairRunner:
             state.task.add_dead_letter(event, event.route.schema.description, reason)
             state.push_gap(event)
         if plan.reach.outcome == "recomputed":
-            found: dict[Uncorrected, list[Change]] = {
+            wrong: dict[Uncorrected, list[Change]] = {
                 "closed": outcome.closed,
                 "redeployed": outcome.kept,
                 "kept": outcome.unknown * is_last,
             }
-            for cause, changes in found.items():
+            for cause, changes in wrong.items():
                 state.recorder.add_uncorrected(cause, plan.output, changes)
         self._repairs.end(plan, outcome)
 

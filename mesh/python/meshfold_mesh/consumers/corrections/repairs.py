@@ -61,6 +61,9 @@ _REPLAYED: Final = b"replay"
 
 #: Where a cause was found: at an input, or by a stage, as late input or as a loss.
 type _Found = Literal["input", "stage", "loss"]
+type _Revision = tuple[
+    Literal["addition", "overlap", "replacement", "withdrawal"], Event[Any], Event[Any] | None
+]
 _RECORD: Final = VersionedCodec("pipeline.repairs", tuple[Past, list[Invalid]], since=CORRECTIONS_LEVEL)
 
 
@@ -149,21 +152,21 @@ class Repairs:
 
     def collect(self) -> None:
         """Record what the stages have found."""
-        if self._outputs and (found := take_invalid(self._graph)):
+        if self._outputs and (causes := take_invalid(self._graph)):
             addresses = {route.tag: address for address, (route, _) in self._outputs.items()}
-            for tag, producer, gap in found:
+            for tag, producer, gap in causes:
                 if tag in addresses:
                     origin: _Found = "loss" if gap.cause in ("lost", "rebuild", "before_start") else "stage"
                     self._add_cause(addresses[tag], Range.of_gap(gap), producer, origin)
 
-    def _add_cause(self, address: str, cause: Range, producer: bytes, found: _Found) -> None:
-        results = self._outputs[address][1].affected(cause, at_input=found == "input")
+    def _add_cause(self, address: str, cause: Range, producer: bytes, place: _Found) -> None:
+        results = self._outputs[address][1].affected(cause, at_input=place == "input")
         since_ns = self.past.oldest_ns() if results.since_ns <= FIRST_NS + 1 else results.since_ns
         since_ns = max(since_ns, self.past.start_ns)
         if since_ns <= results.until_ns:
             now_ns = self._now_ns()
             invalid = Invalid(address, results._replace(since_ns=since_ns), cause.until_ns, producer, now_ns)
-            invalid.is_loss = found == "loss"
+            invalid.is_loss = place == "loss"
             if self.is_rebuilding:
                 # An earlier run has repaired the results that are final.
                 invalid = replace(invalid, producer=_REPLAYED, state="open", final_ns=results.until_ns)
@@ -208,18 +211,20 @@ class Repairs:
         now_ns = self._now_ns()
         for event in batch_events(route, output.meta, None, bytes(8), bytes(8), ()):
             key = key_text(event)
-            if event.provisional or (found := find(key, event.time)) is None:
+            if event.provisional or (invalid := find(key, event.time)) is None:
                 continue
             keys = Keys("key", key)
             state: State = "due"
             if not is_prompt:
-                partial.update(() if found.is_loss else [event.seq])
+                partial.update(() if invalid.is_loss else [event.seq])
             elif event.result_id is not None and event.time <= self._final(output.address, keys).of(key):
                 provisional.add(event.seq)
                 state = "awaited"
             results = Range(keys, event.time, event.time)
-            producer = b"" if found.producer == _REPLAYED else found.producer
-            own = Invalid(output.address, results, event.time, producer, now_ns, state, is_loss=found.is_loss)
+            producer = b"" if invalid.producer == _REPLAYED else invalid.producer
+            own = Invalid(
+                output.address, results, event.time, producer, now_ns, state, is_loss=invalid.is_loss
+            )
             self.invalid.add(own, now_ns)
         if not (provisional or partial):
             return output
@@ -355,7 +360,7 @@ class Repairs:
         for (is_final, is_marked), run in groupby(changes, lambda own: (own.kind == "final", own.is_marked)):
             alike = list(run)
             taints = [*[Taint.STATE_RECOMPUTED] * (not is_final), *[Taint.STATE_PARTIAL] * is_marked]
-            revisions = [
+            revisions: list[_Revision] = [
                 ("addition", own.event, None) if own.kind == "final" else (own.kind, own.event, own.stored)
                 for own in alike
             ]
