@@ -8,7 +8,7 @@ import meshfold as mf
 from mesh.tests.consumers.test_repairs import MINUTE, MINUTES, ROLLUPS, SALES, Shop, app_of, summing
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.consumers.corrections import difference_lists
+from meshfold_mesh.consumers.pipelines.running import difference_lists
 from meshfold_mesh.protocol.closed_periods import CONSUMER_CLOSE, ClosePeriod
 from meshfold_mesh.protocol.consumers import ConsumerName
 from meshfold_mesh.protocol.gaps import time_text

@@ -2,8 +2,13 @@
 
 import random
 
-from meshfold_mesh.consumers.corrections.invalid_ranges import RANGES_MAX, WAIT_NS_MAX, Invalid, InvalidRanges
-from meshfold_mesh.consumers.corrections.ranges import Keys, Range
+from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
+    RANGES_MAX,
+    WAIT_NS_MAX,
+    Invalid,
+    InvalidRanges,
+)
+from meshfold_mesh.consumers.ranges import Keys, Range
 
 SECOND = 10**9
 

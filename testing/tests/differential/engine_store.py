@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import meshfold as mf
 from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.model.versions import CurrentVersions, last_versions
-from meshfold_mesh.consumers.corrections.ranges import Range, joined_key, key_text
-from meshfold_mesh.consumers.corrections.repair import StoredEvents
+from meshfold_mesh.consumers.pipelines.corrections.repair import StoredRange
+from meshfold_mesh.consumers.ranges import Range, joined_key, key_text
 from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import Gap, limit_report, report_gaps
 
@@ -101,22 +101,22 @@ class Snapshot(NamedTuple):
         events = (event for _, entry in entries for event in entry.taken(self.applied))
         return [own for own in events if selected.has(key_text(own), own.time) and self.is_own(own)]
 
-    async def read_input(self, route: mf.Route[Any], selected: Range) -> StoredEvents:
+    async def read_input(self, route: mf.Route[Any], selected: Range) -> StoredRange:
         entries = self.store.of(route, self.offset)
         events = _current(self._inputs(entries, selected))
         unread = self._inputs(self.store.of(route)[len(entries) :], selected)
         gaps = [gap for gap in open_gaps(entries, self.applied) if selected.overlaps(Range.of_gap(gap))]
         losses = [gap for gap in gaps if gap.cause == "lost" and "/meter/" in route.text]
         is_open = bool(unread) or any(event.provisional for event in events)
-        return StoredEvents(events, [gap for gap in gaps if gap not in losses], losses, (), is_open)
+        return StoredRange(events, [gap for gap in gaps if gap not in losses], losses, (), is_open)
 
     def _results(self, route: mf.Route[Any], selected: Range) -> Iterator[mf.Event[float]]:
         for _, entry in self.store.of(route):
             events = entry.taken(self.store.rewinds) if entry.producer == self.producer else ()
             yield from (event for event in events if selected.has(key_text(event), event.time))
 
-    async def read_results(self, route: mf.Route[Any], selected: Range) -> StoredEvents:
-        return StoredEvents(_current(list(self._results(route, selected))))
+    async def read_results(self, route: mf.Route[Any], selected: Range) -> StoredRange:
+        return StoredRange(_current(list(self._results(route, selected))))
 
     async def read_withdrawals(self, route: mf.Route[Any], selected: Range) -> list[mf.Event[Any]]:
         return [event for event in last_versions(list(self._results(route, selected))) if event.withdrawn]

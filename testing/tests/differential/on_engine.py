@@ -15,12 +15,11 @@ from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.model.versions import WITHDRAWN, CurrentVersions, publish_version
 from meshfold_core.operators.graph_state import GraphState, capture_state, restore_state
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.consumers.corrections.ranges import Keys, Range, key_text
-from meshfold_mesh.consumers.corrections.repair import Plan as RepairPlan
-from meshfold_mesh.consumers.corrections.repair import repair
-from meshfold_mesh.consumers.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns
+from meshfold_mesh.consumers.pipelines.corrections.repair import RepairPlan, repair
+from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold_mesh.consumers.ranges import Keys, Range, key_text
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import (
     STORE_PRODUCER,

@@ -15,7 +15,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import structs
 
-from meshfold_mesh.consumers.corrections.ranges import ALL_KEYS, Keys, Range
+from meshfold_mesh.consumers.ranges import ALL_KEYS, Keys, Range
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.protocol.gaps import DENIED, ROWS_MAX, GapRow, TaskGaps
 from meshfold_native import Gap

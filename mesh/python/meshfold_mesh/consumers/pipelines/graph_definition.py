@@ -16,11 +16,11 @@ from meshfold_core.logs import get_logger
 from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.consumers.corrections.repairs import Repairs
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.analysis.state_sources import is_window_output
+from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.inputs.live_inputs import subscribe
 from meshfold_mesh.consumers.pipelines.inputs.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs

@@ -17,11 +17,10 @@ from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.checkpoints.stored_parts import StoredParts
 from meshfold_mesh.consumers.commands import AppliedCommands
-from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, LAST_NS, Keys, Range, key_text
-from meshfold_mesh.consumers.corrections.repairs import Repairs
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
+from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.gaps.gap_recorder import GapRecorder
 from meshfold_mesh.consumers.pipelines.gaps.rebuild_gaps import RebuildGaps
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorsTask
@@ -34,6 +33,7 @@ from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.pipelines.task_outputs import TaskOutputs
 from meshfold_mesh.consumers.producer_shares import ProducerShares
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Keys, Range, key_text
 from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.delivery.input_time import input_time_of
 from meshfold_mesh.durable import ReaderOffset

@@ -11,15 +11,15 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.base.producer_keys import ProducerKey, producer_key, producer_of
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.consumers.corrections.difference import Change
-from meshfold_mesh.consumers.corrections.ranges import key_text
-from meshfold_mesh.consumers.corrections.repairs import Repairs
 from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords, Uncorrected
 from meshfold_mesh.consumers.pipelines.analysis.lookback import assigns_times
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
+from meshfold_mesh.consumers.pipelines.corrections.difference import Change
+from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.gaps.combined_results import CombinedResults
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
+from meshfold_mesh.consumers.ranges import key_text
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable.history.stored_windows import span_of
 from meshfold_mesh.durable.reading.unread_events import CLOCK_SET_NS

@@ -1,4 +1,4 @@
-"""`Revisions`: what a pipeline does with the corrections of its input, and the additions of repairs.
+"""`InputRevisions`: what a pipeline does with the corrections of its input, and the additions of repairs.
 
 They invalidate results, and do not enter the graph. The exception is a run that begins with the first event.
 Of its **backlog**, which is what is stored then, the graph gets only the current versions, as ordinary
@@ -24,7 +24,7 @@ from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_native import correction_indices, without_revisions
 
-__all__ = ("Revisions",)
+__all__ = ("InputRevisions",)
 
 #: Seconds that a run waits for the index of an input.
 INDEX_S: Final = 3.0
@@ -35,7 +35,7 @@ async def _stored_corrections(scanner: Scanner) -> CurrentVersions:
     return CurrentVersions() if index is None else (await collect_corrections(scanner, index, Selection()))[0]
 
 
-class Revisions:
+class InputRevisions:
     """The revisions of one run, which starts at an offset."""
 
     def __init__(self, context: RunContext, graph: TaskGraph, offset: ReaderOffset) -> None:

@@ -37,7 +37,7 @@ from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
 from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.pipelines.inputs.live_inputs import LiveInputs
-from meshfold_mesh.consumers.pipelines.inputs.revisions import Revisions
+from meshfold_mesh.consumers.pipelines.inputs.revisions import InputRevisions
 from meshfold_mesh.consumers.pipelines.inputs.stored_tables import StoredTables
 from meshfold_mesh.consumers.pipelines.inputs.superseded_inputs import SupersededInputs
 from meshfold_mesh.consumers.pipelines.inputs.unread_inputs import UnreadInputs
@@ -123,7 +123,7 @@ class TaskInputs(ABC):
         inputs = graph.spec.inputs
         self.reader = reader
         self.superseded = SupersededInputs(graph, context.log.supersessions)
-        self.revisions = Revisions(context, graph, reader.offset)
+        self.revisions = InputRevisions(context, graph, reader.offset)
         self.live = LiveInputs(graph.graph)
         #: Whether the last work item came from the live inputs.
         self._is_live = False

@@ -21,13 +21,13 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.commit_interval import CommitInterval
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts
-from meshfold_mesh.consumers.corrections.difference_lists import DifferenceLists
-from meshfold_mesh.consumers.corrections.repair_runner import RepairRunner
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.denied_input import DeniedInput
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
+from meshfold_mesh.consumers.pipelines.running.difference_lists import DifferenceLists
+from meshfold_mesh.consumers.pipelines.running.repair_runner import RepairRunner
 from meshfold_mesh.consumers.pipelines.running.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.running.stop_report import plan_stop_report

@@ -12,7 +12,6 @@ from msgspec import structs
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.commands import input_counts, moved, skipped_events
-from meshfold_mesh.consumers.corrections.ranges import FIRST_NS
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns, window_ns
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
@@ -21,6 +20,7 @@ from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.steps.step_attempts import RESULT_PREFIX
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.ranges import FIRST_NS
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable import ReaderOffset

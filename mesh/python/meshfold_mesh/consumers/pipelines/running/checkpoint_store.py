@@ -9,9 +9,9 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.consumers.corrections.ranges import Keys, Range, joined_key, key_text
-from meshfold_mesh.consumers.corrections.repair import StoredEvents
+from meshfold_mesh.consumers.pipelines.corrections.repair import StoredRange
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.ranges import Keys, Range, joined_key, key_text
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import uncovered
 from meshfold_mesh.delivery.batch import Batch
@@ -82,7 +82,7 @@ class CheckpointStore:
 
     async def _read(
         self, route: Route[Any], selected: Range, select: _Select, *, replaced: bool = False
-    ) -> StoredEvents:
+    ) -> StoredRange:
         keys = selected.keys
         scanner = self._context.durable.scanner(route, QUERY_S)
         scanner.device = keys.device
@@ -98,7 +98,7 @@ class CheckpointStore:
             return select(batch, decoded if is_all else [own for own in decoded if keys.has(key_text(own))])
 
         if (index := await scanner.run(scanner.index)) is None:
-            return StoredEvents([])
+            return StoredRange([])
         reader = HistoryReader(scanner, selection, Cursor(), replaced=replaced, select=select_keys)
         gaps = await reader.run(take) or []
         index = await scanner.run(scanner.index) or index
@@ -112,14 +112,14 @@ class CheckpointStore:
             is_older = self._until_ns < self._state.repairs.past.oldest_ns(stored.expired_ns)
             if stored.expired_ns and selected.since_ns <= until_ns and not is_older:
                 expired.append(_gap("lost", None, until_ns, _device(route, address), None))
-        return StoredEvents(
+        return StoredRange(
             events,
             _gaps(route, (gap for gap in gaps if gap.reason not in ("expired", *_LOSSES))),
             _gaps(route, (gap for gap in gaps if gap.reason in _LOSSES), "lost"),
             expired,
         )
 
-    async def read_input(self, route: Route[Any], selected: Range) -> StoredEvents:
+    async def read_input(self, route: Route[Any], selected: Range) -> StoredRange:
         """See `Store.read_input`. Dead letters are gaps, because one may have crashed the process."""
         state = self._state
         outboxes = self._context.log.outboxes
@@ -150,7 +150,7 @@ class CheckpointStore:
             _gap("dead_letter", e.time, e.time, e.device, e.key) for e in events if failed and e.id in failed
         ]
         last_skipped = {(event.device, event.key): event.time for event in sorted(skipped, key=_time)}
-        return StoredEvents(
+        return StoredRange(
             [event for event in events if event.id not in failed] if failed else events,
             [*stored.gaps, *gaps],
             stored.losses,
@@ -184,7 +184,7 @@ class CheckpointStore:
 
         return select
 
-    async def read_results(self, route: Route[Any], selected: Range) -> StoredEvents:
+    async def read_results(self, route: Route[Any], selected: Range) -> StoredRange:
         """See `Store.read_results`."""
         return await self._read(route, selected, self._is_published(route))
 

@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, LAST_NS
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS
 
 __all__ = ("Past",)
 

@@ -10,13 +10,13 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
 from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
-from meshfold_mesh.consumers.corrections.checkpoint_store import CheckpointStore
-from meshfold_mesh.consumers.corrections.difference import Change
-from meshfold_mesh.consumers.corrections.ranges import key_text
-from meshfold_mesh.consumers.corrections.repair import Outcome, Plan, repair
-from meshfold_mesh.consumers.corrections.repairs import RETRIES_NS
 from meshfold_mesh.consumers.gap_records import Uncorrected
+from meshfold_mesh.consumers.pipelines.corrections.difference import Change
+from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, RepairPlan, repair
+from meshfold_mesh.consumers.pipelines.corrections.repairs import RETRIES_NS
+from meshfold_mesh.consumers.pipelines.running.checkpoint_store import CheckpointStore
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.ranges import key_text
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_native import Gap
@@ -37,7 +37,7 @@ class RepairRunner:
 
     :param between_steps: the lock under which the task may be changed
     :param wake: has the runner of the task ask for `due_s`
-    :param has_backlog: see `Revisions.has_backlog`
+    :param has_backlog: see `InputRevisions.has_backlog`
     """
 
     def __init__(
@@ -58,8 +58,8 @@ class RepairRunner:
         self._has_backlog = has_backlog
         self._now = context.scope.loop.time
         #: the repair that the last capture has begun, and those whose checkpoint is stored
-        self._begun: tuple[Plan, CheckpointStore] | None = None
-        self._ready = asyncio.Queue[tuple[Plan, CheckpointStore]]()
+        self._begun: tuple[RepairPlan, CheckpointStore] | None = None
+        self._ready = asyncio.Queue[tuple[RepairPlan, CheckpointStore]]()
         #: by the clock of the event loop: no repair begins before that, and no check of the open ranges
         self._free_s = 0.0
         self._check_s = 0.0
@@ -148,7 +148,7 @@ class RepairRunner:
         self._error = error.what
         self._repairs.give_up(int(RETRY_S * 10**9))
 
-    def _end(self, plan: Plan, outcome: Outcome) -> None:
+    def _end(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
         state = self._state
         if self._repairs.past.closed_ns > max(plan.closed_ns, plan.results.since_ns):
             # Its period was closed meanwhile.
@@ -168,7 +168,7 @@ class RepairRunner:
                 state.recorder.add_uncorrected(cause, plan.output, changes)
         self._repairs.end(plan, outcome)
 
-    def _fill(self, events: Sequence[Event[Any]], plan: Plan) -> None:
+    def _fill(self, events: Sequence[Event[Any]], plan: RepairPlan) -> None:
         """End the gaps of the events whose rows have arrived since."""
         state = self._state
         for event in events if len(state.spec.outputs) == 1 else ():

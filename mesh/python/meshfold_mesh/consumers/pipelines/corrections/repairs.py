@@ -24,13 +24,18 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.record_codec import VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.consumers.corrections.difference import Change
-from meshfold_mesh.consumers.corrections.invalid_ranges import RANGES_MAX, Invalid, InvalidRanges, State
-from meshfold_mesh.consumers.corrections.past import Past
-from meshfold_mesh.consumers.corrections.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, key_text
-from meshfold_mesh.consumers.corrections.reach import Reach
-from meshfold_mesh.consumers.corrections.repair import FinalTimes, Outcome, Plan
+from meshfold_mesh.consumers.pipelines.corrections.difference import Change
+from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
+    RANGES_MAX,
+    Invalid,
+    InvalidRanges,
+    State,
+)
+from meshfold_mesh.consumers.pipelines.corrections.past import Past
+from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
+from meshfold_mesh.consumers.pipelines.corrections.repair import FinalTimes, RepairOutcome, RepairPlan
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, key_text
 from meshfold_native import (
     batch_events,
     final_times,
@@ -95,7 +100,7 @@ class Repairs:
         self.is_rebuilding = False
         self._spans_ns: dict[str, int] = {}
         #: the repair that has ended, and those of its changes that no checkpoint has yet
-        self._ended: tuple[Plan, Outcome] | None = None
+        self._ended: tuple[RepairPlan, RepairOutcome] | None = None
         self._changes = deque[Change]()
 
     @staticmethod
@@ -252,10 +257,10 @@ class Repairs:
             self.past.closed_ns if after_ns is None else max(self.past.closed_ns, self._now_ns() - after_ns)
         )
 
-    def begin(self, doubtful: Iterable[Range]) -> Plan | None:
+    def begin(self, doubtful: Iterable[Range]) -> RepairPlan | None:
         """Return the next repair, if one is due. Call it when a checkpoint has all results so far.
 
-        :param doubtful: see `Plan`, with the keys and the times of the input
+        :param doubtful: see `RepairPlan`, with the keys and the times of the input
         """
         now_ns = self._now_ns()
         while taken := self.invalid.take(now_ns, lambda address: self._spans_ns.get(address, SPAN_NS_MIN)):
@@ -279,7 +284,7 @@ class Repairs:
                     self.invalid.add(waits, now_ns)
                 continue
             assert self._wiring is not None
-            return Plan(
+            return RepairPlan(
                 self._wiring,
                 route,
                 reach,
@@ -325,7 +330,7 @@ class Repairs:
             again = replace(own, state="due", attempts=own.attempts - 1)
             self.invalid.add(again, self._now_ns(), wait_ns=wait_ns)
 
-    def end(self, plan: Plan, outcome: Outcome) -> None:
+    def end(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
         """Have the next checkpoints publish what the present repair has found."""
         self._ended = plan, outcome
         self._changes.extend(outcome.changes)
@@ -370,7 +375,7 @@ class Repairs:
                     finals[event.seq] = own.stored
         return finals
 
-    def _continue(self, plan: Plan, outcome: Outcome) -> None:
+    def _continue(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
         """Replace the ranges of a repair by what is left of them."""
         now_ns = self._now_ns()
         taken = self.invalid.taken
@@ -392,7 +397,7 @@ class Repairs:
                 waits = replace(own, results=rest, state="open", attempts=0)
                 self._add_open(waits, outcome, now_ns)
 
-    def _add_open(self, waits: Invalid, outcome: Outcome, now_ns: int) -> None:
+    def _add_open(self, waits: Invalid, outcome: RepairOutcome, now_ns: int) -> None:
         """Add a range, and its keys that have a result which the live graph may never publish."""
         results = waits.results
         until_ns = max(results.since_ns, min(results.until_ns, outcome.settled_ns))
@@ -405,7 +410,7 @@ class Repairs:
                     self.invalid.add(replace(waits, results=own, final_ns=time_ns), now_ns)
 
 
-def _unsettled(invalid: Invalid, end_ns: int, outcome: Outcome) -> list[Keys]:
+def _unsettled(invalid: Invalid, end_ns: int, outcome: RepairOutcome) -> list[Keys]:
     """Return the keys of a range that are still invalid after a time. One dead meter must not keep all so."""
     keys = invalid.results.keys
     unsettled = outcome.unsettled_keys

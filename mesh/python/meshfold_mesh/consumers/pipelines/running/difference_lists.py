@@ -13,14 +13,14 @@ from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
-from meshfold_mesh.consumers.corrections.checkpoint_store import CheckpointStore
-from meshfold_mesh.consumers.corrections.difference import Change, has_same_value, is_partial
-from meshfold_mesh.consumers.corrections.ranges import ALL_KEYS, Range
-from meshfold_mesh.consumers.corrections.reach import Reach
-from meshfold_mesh.consumers.corrections.repair import FinalTimes, Outcome, Plan, repair
-from meshfold_mesh.consumers.corrections.repairs import EVENTS_PER_REPAIR
+from meshfold_mesh.consumers.pipelines.corrections.difference import Change, has_same_value, is_partial
+from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
+from meshfold_mesh.consumers.pipelines.corrections.repair import FinalTimes, RepairOutcome, RepairPlan, repair
+from meshfold_mesh.consumers.pipelines.corrections.repairs import EVENTS_PER_REPAIR
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorsTask
+from meshfold_mesh.consumers.pipelines.running.checkpoint_store import CheckpointStore
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.ranges import ALL_KEYS, Range
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.protocol.closed_periods import DIFFERENCES_MAX, Difference, DifferencePage, ListDifferences
@@ -165,7 +165,7 @@ class DifferenceLists:
             changes: list[Change] = []
             events = lookback_ns = 0
             for route, (reach, final) in outputs.items():
-                plan = Plan(wiring, route, reach, [results], results, results.until_ns, final)
+                plan = RepairPlan(wiring, route, reach, [results], results, results.until_ns, final)
                 outcome = await repair(plan, store.for_comparison(results.until_ns))
                 changes += _differences(outcome, past.producer)
                 summary = replace(summary, unchecked=summary.unchecked + len(outcome.unknown))
@@ -182,7 +182,7 @@ class DifferenceLists:
         return made._replace(summary=summary)
 
 
-def _differences(outcome: Outcome, producer: bytes) -> Iterator[Change]:
+def _differences(outcome: RepairOutcome, producer: bytes) -> Iterator[Change]:
     """Yield the changes to the values of final results.
 
     Another producer's result without a recomputed one may belong to another partition or consumer.

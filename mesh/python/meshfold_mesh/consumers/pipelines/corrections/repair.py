@@ -9,22 +9,22 @@ from typing import Any, NamedTuple, Protocol
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.corrections.difference import (
+from meshfold_mesh.consumers.pipelines.corrections.difference import (
     Change,
     changes_between,
     is_partial,
     with_earlier_versions,
 )
-from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, LAST_NS, Range, key_text
-from meshfold_mesh.consumers.corrections.reach import Reach
-from meshfold_mesh.consumers.corrections.recompute import Recomputed, StoredInput, recompute
+from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
+from meshfold_mesh.consumers.pipelines.corrections.recompute import Recomputed, StoredInput, recompute
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Range, key_text
 from meshfold_native import Gap
 
-__all__ = ("FinalTimes", "Outcome", "Plan", "Store", "StoredEvents", "repair")
+__all__ = ("FinalTimes", "RepairOutcome", "RepairPlan", "Store", "StoredRange", "repair")
 
 
-class StoredEvents(NamedTuple):
+class StoredRange(NamedTuple):
     """The current content of a range."""
 
     events: list[Event[Any]]
@@ -40,11 +40,11 @@ class StoredEvents(NamedTuple):
 class Store(Protocol):
     """The stored events as of the checkpoint at which a repair began."""
 
-    async def read_input(self, route: Route[Any], selected: Range) -> StoredEvents:
+    async def read_input(self, route: Route[Any], selected: Range) -> StoredRange:
         """Return the events of an input that the task had read, in their current versions."""
         ...
 
-    async def read_results(self, route: Route[Any], selected: Range) -> StoredEvents:
+    async def read_results(self, route: Route[Any], selected: Range) -> StoredRange:
         """Return the results that the task had published, in their current versions."""
         ...
 
@@ -69,7 +69,7 @@ class FinalTimes(NamedTuple):
         return max([self.others_ns, *self.by_key.values()])
 
 
-class Plan(NamedTuple):
+class RepairPlan(NamedTuple):
     """What a repair is to do."""
 
     wiring: OperatorWiring
@@ -93,7 +93,7 @@ class Plan(NamedTuple):
 
 
 @dataclass(slots=True)
-class Outcome:
+class RepairOutcome:
     """What a repair has found."""
 
     changes: list[Change] = field(default_factory=list[Change])
@@ -153,7 +153,7 @@ def _selector(ranges: Collection[Range]) -> Callable[[Event[Any]], bool]:
     )
 
 
-async def repair(plan: Plan, store: Store) -> Outcome:
+async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     """Return what has to be published. It raises the errors of the store."""
     is_invalid = _selector(plan.ranges)
 
@@ -162,7 +162,7 @@ async def repair(plan: Plan, store: Store) -> Outcome:
 
     if plan.is_marking:
         stored = await store.read_results(plan.output, plan.results)
-        outcome = Outcome(events=len(stored.events))
+        outcome = RepairOutcome(events=len(stored.events))
         for event in filter(is_invalid, stored.events):
             if not event.provisional or (plan.reach.outcome == "recomputed" and is_due(event)):
                 _keep(plan, outcome, Change.marking(event), outcome.unknown)
@@ -173,7 +173,7 @@ async def repair(plan: Plan, store: Store) -> Outcome:
     keys = {own.keys.text for own in plan.ranges} if are_keyed else None
     recomputed = await recompute(plan.wiring, plan.reach, plan.results, plan.cause_ns, inputs.read, keys)
     stored = await store.read_results(plan.output, recomputed.covered)
-    outcome = Outcome(
+    outcome = RepairOutcome(
         may_return=inputs.has_losses or bool(stored.losses),
         failures=recomputed.failures,
         events=inputs.events + len(stored.events),
@@ -199,12 +199,12 @@ async def repair(plan: Plan, store: Store) -> Outcome:
 
 
 def _decide(
-    plan: Plan,
-    outcome: Outcome,
+    plan: RepairPlan,
+    outcome: RepairOutcome,
     changes: list[Change],
     recomputed: Recomputed,
     inputs: _Inputs,
-    stored: StoredEvents,
+    stored: StoredRange,
 ) -> None:
     lacks_input = inputs.has_losses or bool(inputs.expired - plan.wiring.table_inputs)
     lacks_rows = bool(inputs.expired & plan.wiring.table_inputs & recomputed.needed_since_of.keys())
@@ -241,7 +241,7 @@ def _decide(
             _keep(plan, outcome, change if before is None else Change.marking(before), outcome.kept)
 
 
-def _keep(plan: Plan, outcome: Outcome, change: Change, wrong: list[Change]) -> None:
+def _keep(plan: RepairPlan, outcome: RepairOutcome, change: Change, wrong: list[Change]) -> None:
     """Taint a result that cannot be corrected, or record that it is missing."""
     before = change.stored
     is_first = before is not None and before.provisional

@@ -20,9 +20,9 @@ from meshfold_core.model.clocks import ManualClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, Range, key_text
-from meshfold_mesh.consumers.corrections.reach import Reach
+from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold_mesh.consumers.ranges import FIRST_NS, Range, key_text
 from meshfold_native import (
     Gap,
     Report,

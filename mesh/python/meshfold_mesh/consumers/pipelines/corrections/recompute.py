@@ -10,9 +10,11 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.corrections.batch_run import BatchRun, StoredInput
-from meshfold_mesh.consumers.corrections.extent import Extent, Needs
-from meshfold_mesh.consumers.corrections.ranges import (
+from meshfold_mesh.consumers.pipelines.corrections.batch_run import BatchRun, StoredInput
+from meshfold_mesh.consumers.pipelines.corrections.extent import Extent, Needs
+from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
+from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold_mesh.consumers.ranges import (
     ALL_KEYS,
     FIRST_NS,
     LAST_NS,
@@ -21,8 +23,6 @@ from meshfold_mesh.consumers.corrections.ranges import (
     joined_key,
     key_text,
 )
-from meshfold_mesh.consumers.corrections.reach import Reach
-from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_native import Gap, split_key
 
 __all__ = ("ReadInput", "Recomputed", "StoredInput", "recompute")

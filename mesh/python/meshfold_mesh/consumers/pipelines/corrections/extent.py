@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.corrections.ranges import FIRST_NS, LAST_NS, Keys, Range
-from meshfold_mesh.consumers.corrections.reach import Reach, Source, Step
+from meshfold_mesh.consumers.pipelines.corrections.reach import Reach, Source, Step
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Keys, Range
 from meshfold_native import observed_items
 
 __all__ = ("Extent", "Needs")

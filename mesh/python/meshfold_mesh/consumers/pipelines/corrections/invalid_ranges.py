@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from meshfold_mesh.consumers.corrections.ranges import LAST_NS, Keys, Range
+from meshfold_mesh.consumers.ranges import LAST_NS, Keys, Range
 
 __all__ = ("RANGES_MAX", "Invalid", "InvalidRanges")
 

@@ -10,8 +10,8 @@ from typing import Any, Final, Literal
 from meshfold_core.graph import Graph
 from meshfold_core.kernel.kernel import hooks_of
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.corrections.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range
 from meshfold_native import StageReach
 
 __all__ = ("Reach", "Source", "Step")
