@@ -40,10 +40,13 @@ impl Watermarks {
         &mut self,
         item: &mut Item,
         time: i64,
-        out: &Out,
+        out: &mut Out,
     ) {
         if self.has_given_up(&item.key, time) {
             item.mark(STATE_PARTIAL);
+            if self.signal.has_repairs() {
+                self.invalidate(&item.key, item, time, out);
+            }
         }
         if !self.clock.fires_early {
             return;
