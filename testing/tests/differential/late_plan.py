@@ -6,7 +6,17 @@ from random import Random
 from typing import Final
 
 from testing.tests.differential.pipelines import is_repaired, needs_ascending_times
-from testing.tests.differential.plan import CLOSED, DAY_S, HOUR_S, VICTIM, Correction, Fault, Plan, Reading
+from testing.tests.differential.plan import (
+    CLOSED,
+    DAY_S,
+    HOUR_S,
+    VICTIM,
+    WATCHED_S,
+    Correction,
+    Fault,
+    Plan,
+    Reading,
+)
 
 #: The probability of each cause.
 _SHARE: Final = 0.4
@@ -95,7 +105,12 @@ def _corrections(
     for reading in dice.choices(readings, k=dice.randint(1, 4)):
         for _ in range(dice.choice((1, 1, 2))):
             value = dice.randint(0, 5) if may_replace and dice.random() < 0.6 else None
-            yield Correction(_later_s(dice, plan, reading.at_s), reading, value)
+            at_s = _later_s(dice, plan, reading.at_s)
+            begin_s, end_s = plan.outage(reading.device)
+            # A node looks the reading up in the store.
+            if plan.slack_s and begin_s - 1 <= at_s < end_s + WATCHED_S:
+                at_s = int(end_s) + WATCHED_S
+            yield Correction(at_s, reading, value)
 
 
 def _kills(dice: Random, plan: Plan, causes_s: list[int]) -> Iterator[Fault]:
