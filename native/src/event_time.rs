@@ -258,6 +258,12 @@ pub(crate) fn progress_interval(graph: &GraphBase, number: u32) -> Option<i64> {
     graph.state().engine.announcer(number)?.0.interval()
 }
 
+/// Return whether the next report of an announcer has a gap that has changed.
+#[pyfunction]
+pub(crate) fn has_changed_gaps(graph: &GraphBase, number: u32) -> bool {
+    (graph.state().engine.announcer(number)).is_some_and(|it| it.0.has_changed_gaps())
+}
+
 /// Return the reports of an announcer that come before the events since the last call, and those that come after them.
 ///
 /// * `devices`: by tag, the device of each match of an input with placeholders

@@ -113,10 +113,11 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::event_time::{
-        accept_gaps, end_input, end_report, events_report, install_announcer, limit_report,
-        preload_table, producer_faults, progress_interval, push_live_loss, push_progress,
-        push_rebuild_gap, set_batch_origins, set_rebuilt_since, set_replay_time, set_storage_time,
-        shed_state, take_gaps, take_given_times, take_progress, waiting_origins, wants_progress,
+        accept_gaps, end_input, end_report, events_report, has_changed_gaps, install_announcer,
+        limit_report, preload_table, producer_faults, progress_interval, push_live_loss,
+        push_progress, push_rebuild_gap, set_batch_origins, set_rebuilt_since, set_replay_time,
+        set_storage_time, shed_state, take_gaps, take_given_times, take_progress, waiting_origins,
+        wants_progress,
     };
     #[pymodule_export]
     use crate::repairs::{

@@ -144,7 +144,8 @@ impl Announcer {
             || self.has_ended
             || has_longer_wait
             || self.waits_less
-            || !(self.urgent.is_empty() && self.gaps.is_empty() && self.gaps_ends.is_empty())
+            || !self.urgent.is_empty()
+            || self.has_changed_gaps()
         {
             Some(0)
         } else if self.pending.len() + self.statements.len() > usize::from(has_merged) {
@@ -154,6 +155,12 @@ impl Announcer {
         } else {
             self.has_events.then_some(EVENTS_INTERVAL)
         }
+    }
+
+    /// Whether a gap has changed since the last report.
+    pub fn has_changed_gaps(&mut self) -> bool {
+        self.keep_step();
+        !(self.gaps.is_empty() && self.gaps_ends.is_empty())
     }
 
     /// Return the gaps for the next report, and those that are filled.

@@ -31,6 +31,7 @@ from meshfold_native import (
     correction_indices,
     event_gap,
     events_report,
+    has_changed_gaps,
     install_announcer,
     limit_report,
     progress_interval,
@@ -528,10 +529,11 @@ class Task:
         entry = Entry(self.output, self.output, None, producer, [], b"", state, self._since_ns is not None)
         siblings = [producer for producer in self._producers if producer != entry.producer]
         events = self._results()
-        interval_ns = progress_interval(self._graph, self._announcer)
-        # While a result is provisional until its repair, only urgent news is reported.
+        # While a result is provisional until its repair, only a changed gap causes a report.
         is_held = self._repairs.waiting_since_ns("awaited") is not None
-        has_news = interval_ns == 0 or (interval_ns is not None and not is_held)
+        has_news = has_changed_gaps(self._graph, self._announcer) or (
+            not is_held and progress_interval(self._graph, self._announcer) is not None
+        )
         before, after = self._take_progress(siblings) if has_news else ([], [])
         entries = [entry._replace(report=report) for report in before]
         if published := [e for e in events if self._since_ns is None or e.time >= self._since_ns]:

@@ -70,6 +70,11 @@ def test_the_first_backlog_of_a_device_and_a_clock_step_leave_no_row_wrong_witho
     check()
 
 
+@pytest.mark.seeds([8121, 8298], new=0)
+def test_a_repair_leaves_no_open_window_and_no_taint_behind_an_origin_that_has_ended(check) -> None:
+    check()
+
+
 @pytest.mark.seeds([7, 9, 10, 18, 24, 27, 51], new=200)
 def test_the_delays_of_hysteresis_agree_with_the_oracle(check) -> None:
     check("alarms")

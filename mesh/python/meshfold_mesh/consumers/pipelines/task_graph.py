@@ -287,7 +287,7 @@ class TaskGraph:
         since_ns = self.repairs.waiting_since_ns("awaited") if self.repairs.invalid else None
         if since_ns is None or self._wall_ns() - since_ns >= REPORTS_HELD_NS:
             return False
-        return self.task.progress is None or not self.task.progress.has_urgent_news
+        return self.task.progress is None or not self.task.progress.has_changed_gaps
 
     def _results(self, *, is_prompt: bool) -> list[OutputBatch]:
         """Take the live results, and then the corrections."""

@@ -32,6 +32,7 @@ from meshfold_native import (
     OperatorInfo,
     Report,
     format_level_of,
+    has_changed_gaps,
     install_announcer,
     now_ns,
     progress_interval,
@@ -188,9 +189,9 @@ class OutputProgress:
         return min((max(self._due_s(output), output.linger_s) for output in self._outputs), default=math.inf)
 
     @property
-    def has_urgent_news(self) -> bool:
-        """Whether the next checkpoint needs a report, because no state keeps news like a filled gap."""
-        return any(progress_interval(self._graph, output.announcer) == 0 for output in self._outputs)
+    def has_changed_gaps(self) -> bool:
+        """Whether the next checkpoint needs a report, because no state keeps the news of a filled gap."""
+        return any(has_changed_gaps(self._graph, output.announcer) for output in self._outputs)
 
     def around(self, results: Sequence[OutputBatch]) -> list[OutputBatch]:
         """Return the results of a checkpoint with the reports that are due."""
