@@ -582,3 +582,13 @@ async def test_corrections_of_results_replace_final_and_provisional_rows(peer: T
         ]
         await sink.write(corrections, b"2")
     assert list(map(tuple, await peer.query("SELECT value, provisional FROM numbers"))) == [(5.0, False)]
+
+
+async def test_a_correction_removes_a_mark_that_an_earlier_connection_has_written(peer: Table) -> None:
+    graph = Graph()
+    marked = graph.publish(RESULTS, 1.0, time=10**9, taints=["STATE_PARTIAL"])
+    await peer.start()
+    for event in (marked, replace(graph, marked, 1.0)):
+        async with opened(sink := peer.connector()(), RESULTS):
+            await sink.write([event], b"offset")
+    assert list(map(tuple, await peer.query("SELECT value, state_partial FROM numbers"))) == [(1.0, False)]

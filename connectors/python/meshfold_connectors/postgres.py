@@ -159,6 +159,8 @@ class Postgres:
         self._may_add_bounds = True
         self._problems = setup.problems
         columns |= {name: "timestamptz" for name in self._bound_columns.values() if name in existing}
+        # A correction may have to remove a mark.
+        columns |= {name: FLAG_COLUMN for name in self._mark_columns.values() if name in existing}
         if existing.issuperset(self._bound_columns.values()):
             setup.problems.clear(_BOUNDS_PROBLEM)
         await self._use_columns(columns, with_results=existing.issuperset(self._result_columns))

@@ -2,13 +2,16 @@
 
 import asyncio
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
+import pyarrow.parquet
 import pytest
 
 import meshfold as mf
 from mesh.tests.consumers.test_chain_rewinds import START, app
 from mesh.tests.support.transactional_table import TransactionalTable
+from meshfold.connectors import Parquet
 from meshfold.core import Taint
 from meshfold.testing import SimulatedMesh
 
@@ -160,3 +163,27 @@ async def test_a_sink_next_to_a_running_pipeline_writes_each_result_once(
     await mesh.advance(6)
     assert table.versions[-1] == [2] * 130
     assert not (await mesh.status()).problems
+
+
+async def test_a_parquet_folder_gets_the_recomputed_rows_without_its_linger(
+    simulated_mesh: SimulatedMesh, tmp_path: Path
+) -> None:
+    def values() -> list[int]:
+        tables = map(pyarrow.parquet.read_table, tmp_path.glob("*.parquet"))
+        return sorted(value for table in tables for value in table["value"].to_pylist())
+
+    plant = Plant(mesh := simulated_mesh)
+    plant.sink = app(lambda node: node.sink("table", Parquet(tmp_path), of=SUMS))
+    truck, *_ = await mesh.start("truck", "worker", ("db", plant.sink))
+    await plant.deploy("1m", 1)
+    for minute, litres in READINGS.items():
+        await truck.publish(LITRES, litres, time=START + timedelta(minutes=minute), until="broker")
+    await mesh.advance(2)
+    await mesh.restart("db")
+    assert values() == [1, 2, 3, 4]
+
+    await plant.deploy("1m", 10)
+    await mesh.command("consumer rewind sums --yes")
+    await mesh.advance(20)
+
+    assert values() == [10, 20, 30, 40]

@@ -314,6 +314,8 @@ class SinkRunner(HandlerRunner):
         self._has_redriven = False
         #: until then, the peer may already have a later update of a provisional result
         self._has_caught_up = False
+        #: whether the peer lacks superseded results whose successors it has yet to read
+        self._has_deleted = False
         #: the last updates of those results, which wait for that
         self._held: dict[ResultKey, tuple[Event[Any], StoredTicket]] = {}
         self._deleter = task.sink if isinstance(task.sink, DeletesEvents) else None
@@ -470,6 +472,7 @@ class SinkRunner(HandlerRunner):
                 self._begin_replacement(replacer)
                 return
             await self._call(replacer.commit())
+        self._has_deleted = bool(superseded)
         self._record_rewinds()
 
     def _begin_replacement(self, sink: ReplacesEvents) -> None:
@@ -566,6 +569,9 @@ class SinkRunner(HandlerRunner):
         if self._inputs.caught_up:
             self._has_caught_up = True
             self._release_held()
+            if self._has_deleted:
+                self._has_deleted = False
+                self._queue.hurry()
         if self._replacement is not None:
             await self._continue_replacement(self._replacement)
         if self._replacement is None and self._must_read_deferred():

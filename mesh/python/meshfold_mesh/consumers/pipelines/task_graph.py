@@ -207,6 +207,8 @@ class TaskGraph:
         past.version = task.wiring.program
         repairs.closed_after_ns = self.spec.closed_after_ns
         repairs.is_rebuilding = self.replay.is_silent
+        if (rewind := self.replay.rewind) is not None and not rewind.is_silent:
+            repairs.rewound_ns = rewind.since_ns or FIRST_NS
         repairs.start(task.wiring, has_side_effects=task.has_side_effects)
 
     def take_revisions(self, route: Route[Any], events: Sequence[Event[Any]]) -> None:

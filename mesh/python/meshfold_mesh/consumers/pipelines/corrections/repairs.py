@@ -98,6 +98,8 @@ class Repairs:
         self.closed_after_ns: int | None = None
         #: whether this run replays input whose results are stored
         self.is_rebuilding = False
+        #: The time from which a rewind publishes results. Earlier runs have dealt with the ones before it.
+        self.rewound_ns = FIRST_NS
         self._spans_ns: dict[str, int] = {}
         #: the repair that has ended, and those of its changes that no checkpoint has yet
         self._ended: tuple[RepairPlan, RepairOutcome] | None = None
@@ -167,7 +169,7 @@ class Repairs:
     def _add_cause(self, address: str, cause: Range, producer: bytes, place: _Found) -> None:
         results = self._outputs[address][1].affected(cause, at_input=place == "input")
         since_ns = self.past.oldest_ns() if results.since_ns <= FIRST_NS + 1 else results.since_ns
-        since_ns = max(since_ns, self.past.start_ns)
+        since_ns = max(since_ns, self.past.start_ns, self.rewound_ns)
         if since_ns <= results.until_ns:
             now_ns = self._now_ns()
             invalid = Invalid(address, results._replace(since_ns=since_ns), cause.until_ns, producer, now_ns)
