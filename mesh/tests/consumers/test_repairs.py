@@ -335,3 +335,29 @@ async def test_a_device_that_is_always_late_does_not_delay_the_others(simulated_
     await simulated_mesh.advance(70)
     assert await shop.rows(books, key="coffee") == dict.fromkeys(range(0, 240, 60), 60)
     assert len(await books.history(MINUTES, key="coffee", replaced=True)) < 20
+
+
+async def test_a_mark_leaves_a_whole_chain_when_its_cause_is_gone(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    simulated_mesh.allow_failures("KeyError")
+    totals = mf.route("office/shop/totals", int, retention="30d")
+    rates = {10: 1}
+
+    def declare(node: mf.Node) -> None:
+        converted = node.pipe(SALES).map(lambda cents: cents * rates[cents])
+        converted.tumbling_window("1m", aggregate=mf.sum_()).into(MINUTES, name="sums")
+        selected = node.pipe(MINUTES).filter(lambda cents: cents > 15).key_by(lambda _: "tea")
+        selected.tumbling_window("1m", aggregate=mf.sum_()).into(totals, name="totals")
+        node.pipe(totals).tumbling_window("2m", aggregate=mf.sum_()).into(ROLLUPS, name="rollups")
+
+    till, office = await simulated_mesh.start("till", ("office", app_of(declare)))
+    await shop.sell(till, (20, 10), (30, 7), (70, 10), (80, 10), (130, 10), (250, 10))
+    await simulated_mesh.advance(30)
+    assert await shop.rows(office, ROLLUPS) == {0: (20, "partial")}
+
+    rates[7] = 1
+    await simulated_mesh.command("consumer redrive sums")
+    await simulated_mesh.advance(15)
+
+    assert await shop.rows(office, ROLLUPS) == {0: 37}
+    assert not (await office.history(totals)).gaps

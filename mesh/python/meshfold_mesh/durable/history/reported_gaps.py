@@ -136,6 +136,14 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         else:
             self.known.setdefault(new.reason.encode(), new).include(new)
 
+    def reported_by(self, producer: bytes) -> dict[int, Gap]:
+        """Return the gaps that a producer has reported, by their ids."""
+        return {
+            int.from_bytes(name[8:]): gap.public(bytes.hex)
+            for name, gap in self.known.items()
+            if name[:-8] == producer
+        }
+
     def gaps(self, name_of: Callable[[bytes], str]) -> Iterable[Gap]:
         """Return each gap once, although several stages or partitions may have reported it."""
         merged = (outage for _, outage in self.open_outages.values())

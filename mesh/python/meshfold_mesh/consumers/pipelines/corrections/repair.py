@@ -35,6 +35,8 @@ class StoredRange(NamedTuple):
     expired: Sequence[Gap] = ()
     #: whether the task will still read something of the range, or something in it is provisional
     is_open: bool = False
+    #: of an output: where the task has reported that it may have omitted results, because of a tainted value
+    omissions: Sequence[Gap] = ()
 
 
 class Store(Protocol):
@@ -114,6 +116,8 @@ class RepairOutcome:
     failures: Sequence[tuple[Event[Any], str]] = ()
     #: whether it has corrected all that it has read, and no stage has dropped any of that
     is_complete: bool = False
+    #: those of `StoredRange.omissions` that no longer apply
+    filled: list[Gap] = field(default_factory=list[Gap])
     #: the events that it has read, and how far they reach back before the first result
     events: int = 0
     lookback_ns: int = 0
@@ -190,12 +194,21 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     _decide(plan, outcome, list(changes), recomputed, inputs, stored)
     is_left = outcome.closed or outcome.kept or outcome.unknown or outcome.may_return
     outcome.is_complete = not (is_left or any(gap.cause == "dropped" for gap in recomputed.gaps))
+    outcome.filled = [] if is_left else [gap for gap in stored.omissions if _is_filled(gap, plan, recomputed)]
     if added := [own.event for own in outcome.changes if own.kind == "addition"]:
         since_ns = min(event.time if event.window_start is None else event.window_start for event in added)
         selected = recomputed.covered._replace(since_ns=since_ns)
         withdrawn = await store.read_withdrawals(plan.output, selected)
         outcome.changes = with_earlier_versions(outcome.changes, withdrawn)
     return outcome
+
+
+def _is_filled(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> bool:
+    """Return whether a repair has recomputed all results of a gap, and has not found it again."""
+    own = Range.of_gap(gap)
+    is_covered = any(other.union(own) == other for other in plan.ranges)
+    is_final = own.until_ns <= min(recomputed.covered.until_ns, plan.final.latest_ns)
+    return is_covered and is_final and not any(own.overlaps(Range.of_gap(other)) for other in recomputed.gaps)
 
 
 def _decide(

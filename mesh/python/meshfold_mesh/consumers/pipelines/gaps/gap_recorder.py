@@ -144,6 +144,15 @@ class GapRecorder:
             gap = Gap("late", *times_ns, scope="key", key=key, id=zlib.crc32(repr((key, times_ns)).encode()))
             self._reports.setdefault(output, Report()).gap(gap)
 
+    def report_filled(self, output: Route[Any], gaps: Sequence[Gap]) -> None:
+        """Tell the readers of an output that a repair has ended some of its gaps."""
+        for gap in gaps:
+            filled = Gap(
+                gap.cause, gap.since_ns, gap.until_ns, scope=gap.scope, key=gap.key, id=gap.id, is_filled=True
+            )
+            # Readers have combined the id with its source, and 0 leaves it as it is.
+            self._reports.setdefault(output, Report()).gap(filled, 0)
+
     def take_reports(self) -> list[OutputBatch]:
         """Return those gaps, as outputs."""
         reports = [report_batch(route, report.encode()) for route, report in self._reports.items()]

@@ -32,9 +32,16 @@ _LOSSES: Final = ("lost", "no_key", "schema")
 type _Select = Callable[[Batch, list[Event[Any]]], list[Event[Any]]]
 
 
-def _gap(cause: str, since_ns: int | None, until_ns: int | None, device: str | None, key: str | None) -> Gap:
+def _gap(
+    cause: str,
+    since_ns: int | None,
+    until_ns: int | None,
+    device: str | None,
+    key: str | None,
+    gap_id: int = 0,
+) -> Gap:
     keys = Keys("key" if key is not None else "device" if device is not None else "all")
-    return Gap(cause, since_ns, until_ns, scope=keys.scope, key=joined_key(device, key))
+    return Gap(cause, since_ns, until_ns, scope=keys.scope, key=joined_key(device, key), id=gap_id)
 
 
 def _device(route: Route[Any], match: str) -> str | None:
@@ -99,7 +106,8 @@ class CheckpointStore:
 
         if (index := await scanner.run(scanner.index)) is None:
             return StoredRange([])
-        reader = HistoryReader(scanner, selection, Cursor(), replaced=replaced, select=select_keys)
+        cursor = Cursor()
+        reader = HistoryReader(scanner, selection, cursor, replaced=replaced, select=select_keys)
         gaps = await reader.run(take) or []
         index = await scanner.run(scanner.index) or index
         first_retained = {gap.route: gap.until for gap in gaps if gap.reason == "expired"}
@@ -117,6 +125,11 @@ class CheckpointStore:
             _gaps(route, (gap for gap in gaps if gap.reason not in ("expired", *_LOSSES))),
             _gaps(route, (gap for gap in gaps if gap.reason in _LOSSES), "lost"),
             expired,
+            omissions=[
+                _gap(gap.reason, gap.since, gap.until, gap.device, gap.key, gap_id)
+                for gap_id, gap in cursor.seen.reported.reported_by(self._state.repairs.past.producer).items()
+                if gap.reason == "tainted"
+            ],
         )
 
     async def read_input(self, route: Route[Any], selected: Range) -> StoredRange:
