@@ -122,6 +122,10 @@ impl EventPace {
         if self.watermarks.signal.has_repairs() && self.is_out_of_order(&key, time, out) {
             return self.leave_to_repair(&key, &item, out);
         }
+        if self.watermarks.signal.has_repairs() && time <= self.watermarks.closed_of(&key) {
+            // No repair can follow an early result until the watermark has passed it, so the item cannot wait for one.
+            self.watermarks.invalidate(&key, &item, time, out);
+        }
         if matches!(self.kind, Kind::Coalesce | Kind::Throttle) {
             out.observe(self.watermarks.signal.place, &key, time);
         }
@@ -209,7 +213,7 @@ impl EventPace {
         } else {
             0
         };
-        time <= self.watermarks.closed_of(key)
+        time <= self.watermarks.floor_of(key)
             || credible.is_some_and(|it| time < it.first.saturating_sub(earlier))
     }
 
@@ -287,6 +291,7 @@ impl EventPace {
             self.watermarks.record_timer(key, period.last);
         }
         if self.watermarks.signal.has_repairs()
+            && end != End::Early
             && period.first <= out.arrival().saturating_add(SKEW_MAX)
         {
             self.watermarks.finalize(key, period.last);

@@ -51,7 +51,7 @@ impl Watermarks {
         let delay = delay.saturating_add(self.clock.tolerance);
         let mut times = FinalTimes::all(self.of_all().max(free).saturating_sub(delay));
         for key in keys {
-            let closed = self.closed_of(&key).saturating_add(slack);
+            let closed = self.floor_of(&key).saturating_add(slack);
             let pending = self.due_of(&key).unwrap_or(NOTHING).saturating_sub(1);
             let reached = self.of_key(&key).max(free).max(closed).min(pending);
             let floor = reached.saturating_sub(slack);
