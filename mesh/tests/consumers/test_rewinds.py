@@ -238,7 +238,9 @@ async def test_a_dead_letter_from_before_the_time_stays_one(plant: Plant) -> Non
 
 
 async def test_a_result_of_a_timer_after_the_replay_is_marked(plant: Plant) -> None:
-    await plant.workers(lambda node: node.pipe(NUMBERS).debounce("2s").into(RESULTS, name="sums"))
+    await plant.workers(
+        lambda node: node.pipe(NUMBERS).debounce("2s").into(RESULTS, name="sums", closed_after="0s")
+    )
     await plant.store([1])
     await plant.has([1])
     await plant.mesh.command("consumer rewind sums --yes")
