@@ -213,7 +213,10 @@ impl EventPace {
         } else {
             0
         };
+        // A period that has ended early can go on, but none before it can.
+        let early_first = self.watermarks.closed_of(key).saturating_sub(self.ns - 1);
         time <= self.watermarks.floor_of(key)
+            || time < early_first
             || credible.is_some_and(|it| time < it.first.saturating_sub(earlier))
     }
 
