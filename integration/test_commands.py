@@ -256,6 +256,8 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "route export",
         "route retention",
         "route purge",
+        "route replace",
+        "route withdraw",
         "store backup",
         "store quota",
         "store restore",

@@ -163,11 +163,12 @@ async def test_only_a_role_corrects_the_readings_of_others_and_the_newest_correc
     await mesh.advance(30)
     assert await values(north) == [7.0]
     assert (await office.publish(KWH, 8.0, time=AT, id="r17")).replaces == first.id
-    await mesh.command(f"route replace north/meter/kwh {first.id} 9.0")
+    replaced = (await mesh.command(f"route replace north/meter/kwh {first.id} 9.0 --json")).json
     assert await values(north) == [9.0]
-    await mesh.command(f"route withdraw north/meter/kwh {first.id}")
+    withdrawn = (await mesh.command(f"route withdraw north/meter/kwh {first.id} --json")).json
     assert await values(north) == []
     versions = (await mesh.command(f"why {first.id} --json")).json["versions"]
+    assert [own["event"] for own in versions[-2:]] == [replaced["event"], withdrawn["event"]], versions
     assert [(own["author"], own["value"]) for own in versions] == [
         ("north", "4.0"),
         ("north", "6.0"),
