@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator
 from pathlib import Path
 
 from playwright.async_api import Browser, Page, async_playwright
+from playwright.async_api import TimeoutError as BrowserTimeout
 
 from tools.network_lock import network_lock
 from tools.sample_depots import fares, running_depots
@@ -64,7 +65,13 @@ async def chromium() -> AsyncGenerator[Browser]:
 async def visit(page: Page, url: str) -> None:
     """Open a view, and wait until the mesh has answered it."""
     await page.goto(url)
-    await page.locator("main:has(h1):not(:has([aria-busy]))").wait_for(timeout=WAIT_MS)
+    try:
+        await page.locator("main:has(h1):not(:has([aria-busy]))").wait_for(timeout=WAIT_MS)
+    except BrowserTimeout as error:
+        error.add_note(f"the page shows: {await page.locator('body').inner_text()!r}")
+        for message in await page.console_messages():
+            error.add_note(f"the browser has logged: {message.text}")
+        raise
 
 
 async def simulated(program: str, *numbers: int) -> bytes:
