@@ -27,6 +27,8 @@ from meshfold_ops.cli.status import status_of
 from meshfold_ops.console.history_feed import ROWS_MAX
 from meshfold_ops.console.listener import listen_on
 from meshfold_ops.console.server import serve
+from meshfold_ops.lookup.closed_periods import close_period
+from meshfold_ops.lookup.consumers import find_consumer
 from tools.screenshots import CHROMIUM, WAIT_MS, chromium, visit
 
 pytestmark = [
@@ -191,6 +193,46 @@ async def test_five_windows_are_live_together_also_after_show_more(page: Page, s
     site.edge.publish(LEVELS, 4711, key="meter-0")
     for window in windows:
         await expect(window.get_by_role("row", name="meter-0")).to_contain_text("4711")
+
+
+async def test_a_corrected_result_leads_to_its_earlier_value_and_a_withdrawn_one_leaves(
+    page: Page, site: Site
+) -> None:
+    kwh = mf.route("edge/bill/kwh", int, retention="7d")
+    hours = mf.route("edge/bill/hours", int, retention="7d")
+    hour_ns = 3600 * 10**9
+    begin_ns = (time.time_ns() // hour_ns - 3) * hour_ns
+    hourly = site.edge.pipe(kwh).tumbling_window("1h", aggregate=mf.sum_())
+    bill = await hourly.into(hours, name="bill").ready(WAIT_S)
+    for value, key, time_ns in ((10, "a", begin_ns), (20, "b", begin_ns), (1, "a", begin_ns + 2 * hour_ns)):
+        await site.edge.publish(kwh, value, key=key, time=time_ns, id=value, until="processed")
+    await visit(page, f"{site.base}#/live/{hours.text}")
+    final = page.locator("tr:not(:has(.provisional))")
+    values, marks = final.locator("td.number"), final.locator("td.last .badge")
+    await expect(values).to_have_count(2)
+
+    await site.edge.publish(kwh, 4, key="a", time=begin_ns + 1)
+    await site.edge.withdraw(kwh, id=20, key="b", time=begin_ns)
+    await expect(values).to_have_text(["14"])
+    await expect(page.locator(".chart .mark.corrected")).to_have_count(1)
+    await close_period(site.operator, await find_consumer(site.operator, "bill"), begin_ns + hour_ns)
+    await page.get_by_role("link", name="History", exact=True).click()
+    await expect(page.locator("main")).to_contain_text("As of")
+    await expect(marks).to_have_text(["corrected", "closed"])
+    await expect(values).to_have_text(["14"])
+
+    await page.get_by_role("link", name="corrected").click()
+    versions = page.locator("section", has_text="Versions").locator("tbody tr")
+    await expect(versions.locator("td:nth-child(2)")).to_have_text(["10 replaced", "14"])
+    await expect(versions.last).to_contain_text(f"with {kwh.text} a4")
+    await expect(page.locator(".tree .event").first).to_contain_text("correctedclosed")
+    await visit(page, f"{site.base}#/live/{hours.text}")
+    await page.get_by_role("button", name="Latest by key").click()
+    await expect(page.locator("td.field a")).to_have_text(["a"])
+    await visit(page, f"{site.base}#/consumer/bill/edge")
+    await expect(page.locator(".metrics div", has_text="Pending repairs").locator("dd")).to_have_text("0")
+    await expect(page.locator(".head")).to_contain_text("are closed")
+    await bill.close()
 
 
 async def test_figures_age_while_the_tunnel_stalls(page: Page, site: Site) -> None:

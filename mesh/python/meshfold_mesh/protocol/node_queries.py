@@ -7,6 +7,7 @@ import msgspec
 from meshfold_core.model.registry import Action
 from meshfold_core.query.commands import DEADLINE_MS, PAGE_ROWS
 from meshfold_core.query.rows import QueryResponse
+from meshfold_core.record_codec import FIRST_LEVEL, EarlierShape
 from meshfold_mesh.protocol.access import Access, Administers, Either, HoldsAnyGrant, Itself, OnRoutes
 from meshfold_mesh.protocol.call import Call, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Int64, Measure, Name, Text
@@ -117,12 +118,28 @@ class PreviewQuery(Record, frozen=True):
     keys: Annotated[int, msgspec.Meta(ge=1, le=PREVIEW_KEYS_MAX)]
 
 
-class Preview(Record, frozen=True):
-    """The latest value of a key. With a device, the key is `DEVICE/KEY`."""
-
+class _PreviewOfLevel3(Record, frozen=True):
     key: Name | None
     value: Name
     time: Int64
+
+
+class _RoutePreviewOfLevel3(Record, frozen=True):
+    values: Annotated[list[_PreviewOfLevel3], msgspec.Meta(max_length=PREVIEW_KEYS_MAX)]
+    keys: Int64
+
+
+class _PreviewsOfLevel3(Record, frozen=True):
+    routes: dict[Name, _RoutePreviewOfLevel3]
+
+
+class Preview(_PreviewOfLevel3, frozen=True):
+    """The latest value of a key. With a device, the key is `DEVICE/KEY`."""
+
+    #: as in `Event`
+    provisional: bool = False
+    is_correction: bool = False
+    taints: Annotated[list[Name], msgspec.Meta(max_length=64)] = []
 
 
 class RoutePreview(Record, frozen=True):
@@ -136,6 +153,10 @@ class Previews(Record, frozen=True):
     """The routes of a `PreviewQuery` on which the sender has PAYLOAD_OPEN."""
 
     routes: dict[Name, RoutePreview]
+
+
+def _without_states(previews: Previews) -> _PreviewsOfLevel3:
+    return msgspec.convert(msgspec.to_builtins(previews), _PreviewsOfLevel3)
 
 
 class ExplainQuery(Record, frozen=True):
@@ -295,6 +316,8 @@ PREVIEWS: Final = Call(
     changes_mesh=False,
     about_routes=True,
     work=1000,
+    response_since=5,
+    earlier_responses=[EarlierShape(FIRST_LEVEL, _PreviewsOfLevel3, downgrade=_without_states)],
     access=Access(HoldsAnyGrant("query this mesh"), scope="The response has only what the sender may read"),
 )
 #: A node responds based on the grants that it knows. A voter knows all grants.

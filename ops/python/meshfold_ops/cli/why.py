@@ -98,8 +98,8 @@ def why(
     route can be read only on the machine of its node. --trace and --correlation search only the recent events
     in the memory of running nodes.
 
-    It marks each event that is provisional or tainted, or that a later update or a rewind has replaced.
-    For a corrected event, it lists all versions, and who has made each.
+    It marks each event that is provisional, tainted, corrected, recomputed, closed, replaced or withdrawn.
+    For a corrected event, it lists all versions, who has made each, and the inputs that have changed.
     For a result that is tainted STATE_PARTIAL, it also names the gaps in its input.
     For the result of a window, it names the late events, and the periods that were not measured.
     For a pipeline with a lookup, it names the keys for which a table had no row.
@@ -166,7 +166,8 @@ async def _explain(
     node: Node, event: str, offset: int
 ) -> tuple[Cause, dict[str, list[Mark]], Flaws, list[EventVersion]]:
     tree = await node.diagnostics.why(event, offset=offset)
-    return tree, await find_marks(node, [tree]), await find_flaws(node, tree), await find_versions(node, tree)
+    marks = await find_marks(node, [tree])
+    return tree, marks, await find_flaws(node, tree, marks.get(event, ())), await find_versions(node, tree)
 
 
 async def _search(

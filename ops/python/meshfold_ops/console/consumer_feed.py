@@ -73,6 +73,12 @@ class _Gaps(Record, frozen=True):
     omitted: int
 
 
+class _Repairs(Record, frozen=True):
+    #: the ranges of results that wait for their correction, and the longest wait
+    pending: int
+    wait_s: int
+
+
 class _Page(Record, frozen=True, kw_only=True):
     """One consumer in detail. None means unknown, or that the user may not see it."""
 
@@ -81,6 +87,9 @@ class _Page(Record, frozen=True, kw_only=True):
     watermark_ms: int | None
     #: the fraction of the stored input that a rewind has read
     replayed: float | None
+    #: None unless all tasks run
+    repairs: _Repairs | None
+    closed_until_ms: int | None
     waiting_for: list[WaitingOrigin] | None
     gaps: _Gaps | None
     letters: TaskDeadLetters
@@ -127,6 +136,8 @@ async def consumer_feed(node: Node, subject: str) -> AsyncGenerator[_Page]:
             drawing=drawing,
             watermark_ms=drawing.watermark_ms,
             replayed=_replayed(tasks, rows),
+            repairs=_repairs(rows) if len(running) == len(rows) else None,
+            closed_until_ms=max(row.closed_until_ns or 0 for row in rows) // 10**6 or None,
             waiting_for=None if denial or not running else _waiting_for(rows),
             gaps=await _gaps(node, running),
             letters=TaskDeadLetters(
@@ -198,6 +209,13 @@ def _replayed(tasks: Sequence[ListedTask], rows: Sequence[ConsumerRow]) -> float
     if stored <= 0 or any(row.lag is None for row in rows) or not any(row.rewinding for row in rows):
         return None
     return max(0.0, 1 - sum(row.lag or 0 for row in rows) / stored)
+
+
+def _repairs(rows: Sequence[ConsumerRow]) -> _Repairs:
+    return _Repairs(
+        sum(row.counters.get("repairs_pending", 0) for row in rows),
+        max(row.counters.get("repair_wait_seconds", 0) for row in rows),
+    )
 
 
 def _waiting_for(rows: Sequence[ConsumerRow]) -> list[WaitingOrigin]:

@@ -16,6 +16,7 @@ from meshfold_core.query.rows import EdgeRow, LinkRow, OperatorRow, RouteRow, Ro
 from meshfold_mesh.protocol.gateway_outline import GatewayOutline
 from meshfold_mesh.protocol.node_queries import RoutePreview
 from meshfold_mesh.protocol.report import ConnectorRow
+from meshfold_ops.console.event_rows import ValueTable
 
 __all__ = ("Box", "Drawing", "Line")
 
@@ -53,7 +54,7 @@ class Box(msgspec.Struct):
     watermark_ms: int | None = None
     #: only for a route
     route: str = ""
-    values: RoutePreview | None = None
+    values: ValueTable | None = None
 
     def include(self, other: Box) -> None:
         """Add the counters of the same box in another partition."""
@@ -156,7 +157,7 @@ class Drawing(msgspec.Struct):
         routes = {name: self.route(route) for name, route in outline.routes.items()}
         for name, route in outline.routes.items():
             self.boxes[routes[name]].title = name
-            self.boxes[routes[name]].values = values.get(route)
+            self.boxes[routes[name]].values = ValueTable.of(values[route]) if route in values else None
         rows = {(row.kind, row.name): row for row in connectors}
         for name, source in outline.sources.items():
             box = self.add(

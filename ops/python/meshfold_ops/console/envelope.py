@@ -1,6 +1,6 @@
 """Downsamples any number of events for a chart, in bounded memory.
 
-Each time bucket keeps its minimum and maximum, so that spikes stay visible. Provisional and tainted
+Each time bucket keeps its minimum and maximum, so that spikes stay visible. Marked
 events have extremes of their own, so that they stay visible too.
 """
 

@@ -1,8 +1,8 @@
 """Converts events to table rows, with one cell per field, and to chart points."""
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Any, Final, cast
+from typing import Any, Final, Self, cast
 
 import msgspec
 
@@ -11,9 +11,11 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.keys import key_path
 from meshfold_core.model.results import bounds_of
 from meshfold_mesh.protocol.call import Record
-from meshfold_ops.lookup.result_marks import Mark, marks_of
+from meshfold_mesh.protocol.node_queries import RoutePreview
+from meshfold_ops.lookup.closed_periods import ClosedTimes
+from meshfold_ops.lookup.result_marks import Mark, marks_of, marks_of_preview
 
-__all__ = ("FIELDS_MAX", "EventRow", "Point", "point_of", "rows_of")
+__all__ = ("FIELDS_MAX", "EventRow", "Point", "ValueTable", "point_of", "results_among", "rows_of")
 
 #: The time in ms, the device and key, the numbers in the value by field, the event id, and its first mark.
 Point = tuple[float, str | None, dict[str, float], str, Mark | None]
@@ -46,15 +48,37 @@ class EventRow(Record, frozen=True):
     picture: str | None = None
 
 
-def rows_of(events: Iterable[Event[Any]], replaced: Container[str] = ()) -> list[EventRow]:
-    """Return the rows of a table.
+class _ValueRow(Record, frozen=True):
+    key: str | None
+    value: str
+    time: int
+    taints: list[str]
+    marks: list[Mark]
 
-    :param replaced: the ids of the results that later ones have replaced
-    """
-    return [
-        _row(event, pictured=place < PICTURES_MAX, is_replaced=event.id in replaced)
-        for place, event in enumerate(events)
-    ]
+
+class ValueTable(Record, frozen=True):
+    """A `RoutePreview` with the marks of its values."""
+
+    values: list[_ValueRow]
+    keys: int
+
+    @classmethod
+    def of(cls, preview: RoutePreview) -> Self:
+        """Convert the response of a node."""
+        rows = [
+            _ValueRow(it.key, it.value, it.time, it.taints, marks_of_preview(it)) for it in preview.values
+        ]
+        return cls(rows, preview.keys)
+
+
+def rows_of(events: Iterable[Event[Any]], closed: ClosedTimes | None = None) -> list[EventRow]:
+    """Return the rows of a table."""
+    return [_row(event, closed, pictured=place < PICTURES_MAX) for place, event in enumerate(events)]
+
+
+def results_among(events: Iterable[Event[Any]]) -> list[str]:
+    """Return the ids of the events that a pipeline may have computed."""
+    return [event.id for event in events if event.operator is not None]
 
 
 def point_of(event: Event[Any]) -> Point:
@@ -62,7 +86,7 @@ def point_of(event: Event[Any]) -> Point:
     numbers = ((name, item) for name, item in _fields(_value(event), "") if isinstance(item, int | float))
     named: dict[str, float] = {_short(name): number for name, number in islice(numbers, FIELDS_MAX)}
     time_ns = event.time if event.window_start is None else event.window_start
-    marks = marks_of(is_provisional=event.provisional, taints=event.taints)
+    marks = marks_of(event)
     return time_ns / 1e6, key_path(event), named, event.id, marks[0] if marks else None
 
 
@@ -71,7 +95,7 @@ def _short(name: str) -> str:
     return name if len(name) <= CELL_CHARS_MAX else "…" + name[-CELL_CHARS_MAX:]
 
 
-def _row(event: Event[Any], *, pictured: bool, is_replaced: bool) -> EventRow:
+def _row(event: Event[Any], closed: ClosedTimes | None, *, pictured: bool) -> EventRow:
     fields = list(_fields(_value(event), ""))
     return EventRow(
         id=event.id,
@@ -81,7 +105,7 @@ def _row(event: Event[Any], *, pictured: bool, is_replaced: bool) -> EventRow:
         cells=[(_short(name), _cell(item)) for name, item in fields[:FIELDS_MAX]],
         more_fields=max(0, len(fields) - FIELDS_MAX),
         taints=event.taints,
-        marks=marks_of(is_provisional=event.provisional, taints=event.taints, is_replaced=is_replaced),
+        marks=marks_of(event, closed),
         bounds_ms={name: time_ns / 10**6 for name, time_ns in bounds_of(event).items()},
         picture=_picture(event) if pictured and event.route.schema.kind == "tensor" else None,
     )

@@ -31,6 +31,7 @@ from meshfold_ops.console.poller import WATCH_S, MeshPoller
 from meshfold_ops.console.route_feed import RouteFeed
 from meshfold_ops.console.rules_feed import rules_feed
 from meshfold_ops.console.schedule import interval_after, next_step
+from meshfold_ops.lookup.event_versions import EventVersion, find_versions
 from meshfold_ops.lookup.grants import revoke_grant
 from meshfold_ops.lookup.links import list_links
 from meshfold_ops.lookup.result_flaws import Remark, find_flaws
@@ -53,6 +54,7 @@ class _Why(Record, frozen=True):
     tree: Cause
     #: by event id
     marks: dict[str, list[Mark]]
+    versions: list[EventVersion]
     #: each with the number of its events that are omitted. These two fields are None until they are known
     remarks: list[tuple[Remark, int]] | None = None
     trace: MeshTrace | None = None
@@ -139,13 +141,14 @@ async def _why(node: Node, subject: str) -> AsyncGenerator[Document]:
     event, _, offset = subject.partition(" ")
     tree = await node.diagnostics.why(event, offset=int(offset[:18]) if offset.isdecimal() else 0)
     marks = await find_marks(node, [tree])
-    yield _Why(tree, marks)
+    versions = await find_versions(node, tree)
+    yield _Why(tree, marks, versions)
     remarks = [
         (Remark(text, events[:REMARKED_MAX]), len(events[REMARKED_MAX:]))
-        for text, events in (await find_flaws(node, tree)).remarks(REMARKED_MAX)
+        for text, events in (await find_flaws(node, tree, marks.get(event, ()))).remarks(REMARKED_MAX)
     ]
-    yield _Why(tree, marks, remarks)
-    yield _Why(tree, marks, remarks, await find_spans(node, TraceQuery(event=event)))
+    yield _Why(tree, marks, versions, remarks)
+    yield _Why(tree, marks, versions, remarks, await find_spans(node, TraceQuery(event=event)))
 
 
 #: The actions that a page can trigger. The node that performs one checks the user's permission.

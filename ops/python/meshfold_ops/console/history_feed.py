@@ -9,6 +9,8 @@ import time
 from collections.abc import AsyncGenerator
 from typing import Any, Final, NamedTuple, Self
 
+from msgspec import structs
+
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import ConfigError
 from meshfold_core.history.gap import time_text
@@ -20,9 +22,10 @@ from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import INT64_MAX
 from meshfold_mesh.route_lookup.routes import LOAD_S, stored_route
 from meshfold_ops.console.envelope import LINES_MAX, Envelope
-from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
+from meshfold_ops.console.event_rows import EventRow, Point, point_of, results_among, rows_of
 from meshfold_ops.console.schedule import STEP_S
 from meshfold_ops.console.subjects import parse_subject
+from meshfold_ops.lookup.closed_periods import find_closed_times
 
 __all__ = ("history_feed",)
 
@@ -79,6 +82,8 @@ class _History(_Progress, frozen=True):
     rounds: float | None
     gaps: list[str]
     more_gaps: int
+    #: False until the closed results are marked. That can take seconds if their pipeline does not respond
+    is_last: bool
 
 
 class _Digest:
@@ -138,11 +143,13 @@ async def history_feed(node: Node, subject: str) -> AsyncGenerator[_Progress]:
             yield digest.progress
             await asyncio.wait([reading], timeout=STEP_S)
         gaps = reading.result()
-    yield _History(
+    events = [event for _, _, event in sorted(digest.page, reverse=True)]
+    results = results_among(events)
+    history = _History(
         events=digest.progress.events,
         share=1.0,
         as_of_ms=as_of_ms,
-        rows=rows_of(event for _, _, event in sorted(digest.page, reverse=True)),
+        rows=rows_of(events),
         skipped=digest.skipped,
         newer=digest.newer,
         older=digest.older,
@@ -150,4 +157,9 @@ async def history_feed(node: Node, subject: str) -> AsyncGenerator[_Progress]:
         rounds=digest.progress.events / keys if (keys := digest.envelope.keys) > LINES_MAX else None,
         gaps=[str(gap) for gap in gaps[:GAPS_MAX]],
         more_gaps=max(0, len(gaps) - GAPS_MAX),
+        is_last=not results,
     )
+    yield history
+    if results:
+        closed = await find_closed_times(node, results)
+        yield structs.replace(history, rows=rows_of(events, closed), is_last=True)

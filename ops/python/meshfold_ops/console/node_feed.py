@@ -17,11 +17,11 @@ from meshfold_mesh.protocol.node_queries import (
     PREVIEW_ROUTES_MAX,
     PREVIEWS,
     PreviewQuery,
-    Previews,
     RoutePreview,
 )
 from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_ops.console.drawing import Drawing
+from meshfold_ops.console.event_rows import ValueTable
 from meshfold_ops.console.poller import SLOW_S
 from meshfold_ops.console.schedule import interval_after
 from meshfold_ops.lookup.graph_rows import graph_rows
@@ -36,6 +36,11 @@ class _Running(Record, frozen=True):
     #: the name of its gateway file
     gateway: str | None
     drawing: Drawing
+
+
+class _LocalValues(Record, frozen=True):
+    #: None if the user may not read them
+    table: ValueTable | None
 
 
 async def node_feed(node: Node, name: str) -> AsyncGenerator[_Running]:
@@ -73,7 +78,8 @@ async def draw_gateway(node: Node, host: str, gateway: GatewayOutline, drawing: 
     drawing.add_gateway(gateway, report.connectors, values)
 
 
-async def local_values(node: Node, subject: str) -> Previews:
+async def local_values(node: Node, subject: str) -> _LocalValues:
     """Return the values of `NODE ROUTE` from that node. Raises the same errors as `NodeAdmin.query`."""
     owner, _, route = subject.partition(" ")
-    return await node.admin.query(PREVIEWS, PreviewQuery([route], PREVIEW_KEYS_MAX), node=owner)
+    routes = (await node.admin.query(PREVIEWS, PreviewQuery([route], PREVIEW_KEYS_MAX), node=owner)).routes
+    return _LocalValues(ValueTable.of(routes[route]) if route in routes else None)

@@ -5,8 +5,9 @@ The console reads a route like any other node, but only while a page shows it.
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable
 from itertools import islice
 from typing import Any, Final
 
@@ -15,15 +16,17 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.registry import Action
-from meshfold_core.model.results import last_updates, result_key
 from meshfold_core.model.route import Route
+from meshfold_core.model.versions import first_id, is_newer_version
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery
 from meshfold_mesh.route_lookup.routes import LOAD_S, ReadArguments, find_route
-from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
+from meshfold_native import offer_corrections
+from meshfold_ops.console.event_rows import EventRow, Point, point_of, results_among, rows_of
 from meshfold_ops.console.schedule import next_step
+from meshfold_ops.lookup.closed_periods import ClosedTimes, find_closed_times
 
 __all__ = ("RouteFeed",)
 
@@ -39,15 +42,19 @@ RETAINED_BYTES: Final = 4 * 1024 * 1024
 RECENT_MAX: Final = 25
 #: Seconds between queries to a producer that does not respond.
 CONFIRM_S: Final = 3.0
+#: Seconds between queries for the closed periods of the results on a page.
+CLOSED_S: Final = 5.0
 
 
 class _Values(Record, frozen=True):
+    #: for a route with a history: when the feed began. It has not seen the corrections before that
+    since_ms: int | None
     keys: int
     latest: list[EventRow]
     #: the last events that have arrived, the newest first
     recent: list[EventRow]
-    #: the time in ms, the key and the numbers of each new event, and how many were left out so far
-    points: list[Point]
+    #: the new points by their places, None for a withdrawal; and how many were left out so far
+    points: dict[str, Point | None]
     skipped: int
 
 
@@ -72,7 +79,8 @@ class _StoredValues:
     def _add(self, events: Iterable[Event[Any]]) -> None:
         for event in events:
             self.events.pop(event.full_key, None)
-            self.events[event.full_key] = event
+            if not event.withdrawn:
+                self.events[event.full_key] = event
         if len(self.events) > KNOWN_KEYS_MAX:
             self.events = dict(islice(self.events.items(), len(self.events) - KNOWN_KEYS_MAX // 2, None))
         self.batches += 1
@@ -113,11 +121,44 @@ class _EarlierValues:
             await asyncio.sleep(CONFIRM_S)
 
 
-def _recent_rows(events: Sequence[Event[Any]]) -> list[EventRow]:
-    """Return the newest first. A result that comes twice was recomputed by a rewind."""
-    results = {event.id: (result_key(event), event.key, event.time) for event in events if event.result_id}
-    newest = {result: event_id for event_id, result in results.items()}
-    return rows_of(reversed(events), results.keys() - newest.values())
+class _RecentValues:
+    """The newest version or update of the last readings and results, by their places."""
+
+    def __init__(self) -> None:
+        self._events: dict[str, Event[Any]] = {}
+
+    def add(self, events: Iterable[Event[Any]]) -> dict[str, Event[Any]]:
+        """Return those of the events that are news."""
+        added: dict[str, Event[Any]] = {}
+        for event in events:
+            # A result keeps its place in its updates, its corrections and a rewind.
+            is_result = event.result_id is not None
+            place = f"{event.result_id} {event.time} {event.device}" if is_result else first_id(event)
+            known = self._events.get(place)
+            if known is None or not (known.id == event.id or is_newer_version(known, event)):
+                self._events.pop(place, None)
+                self._events[place] = added[place] = event
+        self._events = dict(list(self._events.items())[-POINTS_MAX:])
+        return added
+
+    def newest(self) -> list[Event[Any]]:
+        """Return the events of the table, the newest first."""
+        return [event for event in reversed(self._events.values()) if not event.withdrawn][:RECENT_MAX]
+
+
+class _ClosedPeriods:
+    """Follows the closed periods of the results on a page."""
+
+    def __init__(self) -> None:
+        self.times = ClosedTimes({})
+
+    async def follow(self, node: Node, shown: Callable[[], Iterable[Event[Any]]]) -> None:
+        while True:
+            if results := results_among(shown()):
+                self.times = await find_closed_times(node, results) or self.times
+                await asyncio.sleep(CLOSED_S)
+            else:
+                await next_step()
 
 
 class RouteFeed:
@@ -141,15 +182,25 @@ class RouteFeed:
         graph = self._node.bridge.graph
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
-        recent: list[Event[Any]] = []
         earlier = _EarlierValues(() if route.is_durable else graph.latest_by_key(route).values())
-        stored = _StoredValues()
-        shown_batches = 0
-        values = _Values(0, [], [], [], 0)
+        stored, recent, closed = _StoredValues(), _RecentValues(), _ClosedPeriods()
+        newest: list[Event[Any]] = []
+        shown: object = None
+        values = _Values(time.time_ns() // 10**6 if route.has_history else None, 0, [], [], {}, 0)
         async with self._reading(route, options) as bridge, Subtasks() as subtasks:
             following = subtasks.start(stored.follow(self._node, route)) if route.has_history else None
             subtasks.start(earlier.confirm(self._node))
-            with graph.stream(route, capacity=POINTS_MAX, overflow="drop_oldest", provisional=True) as stream:
+            if route.has_history:
+                subtasks.start(closed.follow(self._node, lambda: (*newest, *recent.newest())))
+            # What the graph retains of an earlier visit may have been corrected since.
+            with graph.stream(
+                route,
+                replay_latest=not route.has_history,
+                capacity=POINTS_MAX,
+                overflow="drop_oldest",
+                provisional=True,
+            ) as stream:
+                offer_corrections(graph, stream.number)
                 while True:
                     require(Action.PAYLOAD_OPEN, route)
                     if self._options[route.address][1]:
@@ -162,21 +213,19 @@ class RouteFeed:
                     latest = earlier.without_unconfirmed(
                         stored.events if route.has_history else graph.latest_by_key(route)
                     )
-                    if not recent and not events:
-                        events = list(islice(reversed(latest.values()), RECENT_MAX))[::-1]
-                    recent = list(last_updates([*recent, *events]))[-RECENT_MAX:]
+                    newest = list(islice(reversed(latest.values()), KEYS_MAX))
+                    if not values.recent and (route.has_history or not events):
+                        events = [*reversed(newest[:RECENT_MAX]), *events]
+                    added = recent.add(events[-POINTS_MAX:])
                     # Lists that stay the same object are not sent again.
-                    has_changed = (
-                        bool(events) or len(latest) != values.keys or stored.batches != shown_batches
-                    )
-                    shown_batches = stored.batches
+                    state = len(latest), stored.batches, closed.times
+                    has_changed, shown = bool(events) or state != shown, state
                     values = _Values(
+                        since_ms=values.since_ms,
                         keys=len(latest),
-                        latest=rows_of(islice(reversed(latest.values()), KEYS_MAX))
-                        if has_changed
-                        else values.latest,
-                        recent=_recent_rows(recent) if events else values.recent,
-                        points=[point_of(event) for event in events[-POINTS_MAX:]],
+                        latest=rows_of(newest, closed.times) if has_changed else values.latest,
+                        recent=rows_of(recent.newest(), closed.times) if has_changed else values.recent,
+                        points={place: None if it.withdrawn else point_of(it) for place, it in added.items()},
                         skipped=sum(stream.counters.dropped.values()),
                     )
                     yield values

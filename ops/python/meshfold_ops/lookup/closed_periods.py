@@ -1,13 +1,14 @@
-"""Closes a period of a pipeline's results, and lists the differences in it."""
+"""Closes a period of a pipeline's results, finds the results in it, and lists their differences."""
 
 import secrets
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from meshfold_core.concurrency.tasks import all_of
-from meshfold_core.errors import ConfigError
+from meshfold_core.errors import ConfigError, MeshfoldError
+from meshfold_core.model.ids import parse_event_id
 from meshfold_mesh.protocol.closed_periods import (
     CONSUMER_CLOSE,
     CONSUMER_DIFFERENCES,
@@ -18,12 +19,31 @@ from meshfold_mesh.protocol.closed_periods import (
     ListDifferences,
 )
 from meshfold_mesh.protocol.consumers import CONSUMER_SYNC, ListedTask, SyncTask
-from meshfold_ops.lookup.consumers import NOT_RUNNING, consumer_of
+from meshfold_ops.lookup.consumers import NOT_RUNNING, consumer_of, consumer_rows, listed_tasks
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("Differences", "close_period", "list_differences")
+__all__ = ("ClosedTimes", "Differences", "close_period", "find_closed_times", "list_differences")
+
+#: The producer and the tag of the route of a result.
+type _Writer = tuple[bytes, bytes]
+
+
+def _writer_of(event_id: str) -> _Writer:
+    producer, _, tag, _ = parse_event_id(event_id)
+    return producer, tag
+
+
+class ClosedTimes(NamedTuple):
+    """The times before which some results are known to be closed."""
+
+    until_ns: Mapping[_Writer, int]
+
+    def covers(self, event_id: str, time_ns: int) -> bool:
+        """Return whether the time of a result is in a closed period."""
+        until_ns = self.until_ns.get(_writer_of(event_id)) if self.until_ns else None
+        return until_ns is not None and time_ns < until_ns
 
 
 class Differences(msgspec.Struct, kw_only=True):
@@ -54,6 +74,26 @@ async def close_period(node: Node, tasks: Sequence[ListedTask], until_ns: int) -
         return True
 
     return closed.until_ns, all(await all_of(map(sync, tasks)))
+
+
+async def find_closed_times(node: Node, results: Collection[str]) -> ClosedTimes | None:
+    """Return the closed times for the results with these ids, or None if the voters do not tell."""
+    writers = set(map(_writer_of, results))
+    try:
+        tasks = [task for task in await listed_tasks(node) if task.kind == "pipeline"] if writers else []
+    except MeshfoldError:
+        return None
+    # After a change of its partitions or its node, a pipeline is another producer.
+    tasks_of = {
+        (producer, tag): [task for task in tasks if task.producer == producer]
+        or [task for task in tasks if tag in task.progress.outputs]
+        for producer, tag in writers
+    }
+    wanted = list({task.producer: task for own in tasks_of.values() for task in own}.values())
+    rows = zip(wanted, await consumer_rows(node, wanted), strict=True)
+    closed = {task.producer: row.closed_until_ns or 0 for task, row in rows}
+    times = {writer: min(closed[task.producer] for task in own) for writer, own in tasks_of.items() if own}
+    return ClosedTimes({writer: until_ns for writer, until_ns in times.items() if until_ns})
 
 
 async def _list_of(node: Node, task: ListedTask, since_ns: int, until_ns: int | None) -> DifferencePage:

@@ -40,9 +40,9 @@ def event_line(tree: Cause | Effect, marks: Sequence[str] = ()) -> str:
     return f"{what} {place}{by}{_clock(tree.time)}{state}  {tree.event}"
 
 
-def input_line(event: InputEvent) -> str:
+def input_line(event: Cause | InputEvent) -> str:
     """Return the route, key, value, time and id of an event."""
-    return f"{event.route}{_content(event)}{_clock(event.time)}  {event.event}"
+    return f"{event.route or 'an event'}{_content(event)}{_clock(event.time)}  {event.event}"
 
 
 def key_text(device: str | None, key: str | None) -> str:

@@ -1,6 +1,6 @@
 """What explains a stored result besides its causes: gaps, late events and missing rows."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -16,6 +16,7 @@ from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.route_lookup.routes import stored_route
 from meshfold_ops.lookup.event_line import input_line, key_text
 from meshfold_ops.lookup.omissions import EVENTS_MAX, InputEvent, Omissions, find_omissions
+from meshfold_ops.lookup.result_marks import Mark
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -80,8 +81,11 @@ class Flaws:
                 yield f"  ({len(events) - limit} more; --expand lists them)"
 
 
-async def find_flaws(node: Node, tree: Cause) -> Flaws:
-    """Return the flaws of the event at the root of a tree. An error becomes a part of their description."""
+async def find_flaws(node: Node, tree: Cause, marks: Collection[Mark]) -> Flaws:
+    """Return the flaws of the event at the root of a tree. An error becomes a part of their description.
+
+    :param marks: those of that event
+    """
     flaws = Flaws(await _gaps(node, tree))
     if not tree.causes or tree.route is None or tree.time is None:
         return flaws
@@ -91,7 +95,7 @@ async def find_flaws(node: Node, tree: Cause) -> Flaws:
         return flaws
     try:
         if r.has_history:
-            await _add_window(node, r, tree, tree.time, flaws)
+            await _add_window(node, r, tree, tree.time, marks, flaws)
     except GrantDenied:
         pass
     except MeshfoldError as error:
@@ -99,7 +103,9 @@ async def find_flaws(node: Node, tree: Cause) -> Flaws:
     return flaws
 
 
-async def _add_window(node: Node, r: Route[Any], tree: Cause, time_ns: int, flaws: Flaws) -> None:
+async def _add_window(
+    node: Node, r: Route[Any], tree: Cause, time_ns: int, marks: Collection[Mark], flaws: Flaws
+) -> None:
     # With a limit, the node logs no warning about the gaps, which may be those of other keys.
     read = partial(node.history, r, until=time_ns + 1, limit=EVENTS_MAX)
     results = await read(since=time_ns)
@@ -122,8 +128,13 @@ async def _add_window(node: Node, r: Route[Any], tree: Cause, time_ns: int, flaw
     ]
     if Taint.STATE_PARTIAL not in tree.taints:
         flaws.late_gaps += (str(gap) for gap in gaps if gap.reason == "late")
+    reasons = {gap.reason for gap in gaps}
     if tree.task is not None or gaps:
-        flaws.omissions = await find_omissions(node, result, results, {gap.reason for gap in gaps})
+        flaws.omissions = await find_omissions(node, result, results, reasons)
+    if "closed" in marks and "late" not in reasons:
+        # No gap says whether input has come after the period was closed.
+        absent = (await find_omissions(node, result, results, {*reasons, "late"})).late_events
+        flaws.omissions.late_events += (event for event in absent if event.is_certain)
 
 
 async def _gaps(node: Node, tree: Cause) -> list[str]:

@@ -263,4 +263,5 @@ def _select(graph: Graph, route: Route[Any], asked: LatestQuery) -> Event[Any] |
 
 def _preview(event: Event[Any]) -> Preview:
     key = key_path(event)
-    return Preview(key and key[:KEY_CHARS_MAX], preview_event(event), event.time)
+    state = event.provisional, event.is_correction, event.taints
+    return Preview(key and key[:KEY_CHARS_MAX], preview_event(event), event.time, *state)

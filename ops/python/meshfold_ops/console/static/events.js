@@ -35,7 +35,7 @@ export function EventTable({ events, empty, first, select }) {
   const fields = [...new Set(events.flatMap((event) => event.cells.map(([name]) => name)))].slice(0, COLUMNS_MAX);
   const hidden = (event) => event.more_fields + event.cells.filter(([name]) => !fields.includes(name)).length;
   const remarks = (event) => [
-    resultMarks(event.marks, event.taints),
+    resultMarks(event.id, event.marks, event.taints),
     hidden(event) > 0 && badge(plural(hidden(event), "more field")),
   ];
   const columns = [

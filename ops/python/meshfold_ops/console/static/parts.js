@@ -5,7 +5,16 @@ import { count, href, prose } from "./format.js";
 import { Fresh } from "./freshness.js";
 
 const PAGE_ROWS = 50;
-const MARK_TONES = { replaced: "bad", provisional: "provisional", tainted: "warn" };
+/** The tone and the meaning of each mark of a result. */
+const MARKS = {
+  withdrawn: ["bad", "It no longer counts, and has no new value"],
+  replaced: ["bad", "A correction, a later update or a rewind has taken its place"],
+  provisional: ["provisional", "Its window still waits for input"],
+  tainted: ["warn", "It may be incomplete or unreliable"],
+  corrected: ["good", "It has replaced an earlier value"],
+  recomputed: ["good", "A rewind or a repair has computed it afterwards"],
+  closed: ["", "Late input and corrections no longer change it"],
+};
 export const SITE_TONES = { current: "good", lagging: "warn", waiting: "warn", offline: "warn", blocked: "bad", stopped: "bad" };
 export const ICONS = {
   map: "M1.5 6h4v4h-4zM10.5 2h4v4h-4zM10.5 10h4v4h-4zM5.5 8H8m2.5-4H8v8h2.5",
@@ -33,8 +42,13 @@ export const waiting = (feed) => (feed.error ? problem(feed.error) : html`<p cla
 export const unresponsive = (silent = []) => silent.map((node) => problem(`No response from ${node}`));
 export const secrecy = (kind) => kind && (kind === "none" ? badge("plaintext", "warn") : badge("encrypted", "good"));
 
-/** The state of a result, as `result_marks.py` has decided it. A tainted one also has the names of its taints. */
-export const resultMarks = (marks = [], taints = []) => marks.map((mark) => badge(mark === "tainted" ? `tainted: ${taints.join(", ")}` : mark, MARK_TONES[mark]));
+/** The state of a result, as `result_marks.py` has decided it. A tainted one names its taints, and a corrected one leads to its versions. */
+export const resultMarks = (id, marks = [], taints = []) => marks.map((mark) => {
+  const [tone, meaning] = MARKS[mark];
+  return id && mark === "corrected"
+    ? html`<a class="badge ${tone}" title=${meaning} href=${href("why", id)}>${mark}</a>`
+    : html`<span class="badge ${tone}" title=${meaning}>${mark === "tainted" ? `tainted: ${taints.join(", ")}` : mark}</span>`;
+});
 
 export function reasons(counts = {}) {
   const nonzero = Object.entries(counts).filter(([, number]) => number);

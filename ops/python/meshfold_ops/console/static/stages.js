@@ -11,7 +11,7 @@ const drops = ({ dropped }) => Object.entries(dropped).map(([reason, number]) =>
 
 function valuesOf({ values, keys }) {
   if (!values.length) return ["no value yet"];
-  return [...values.map(({ key, value }) => [key ?? "", value]), ...(keys > values.length ? [`and ${count(keys - values.length)} more`] : [])];
+  return [...values.flatMap(({ key, value, marks }) => [[key ?? "", value], ...marks.map((mark) => ["", mark, "warn"])]), ...(keys > values.length ? [`and ${count(keys - values.length)} more`] : [])];
 }
 
 function routeBox(box, local) {

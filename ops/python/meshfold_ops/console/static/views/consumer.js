@@ -1,8 +1,8 @@
 // One consumer: its stages, its progress, and what its results lack.
 import { html } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
-import { byName, clock, count, href, plural, sum } from "../format.js";
-import { Fresh } from "../freshness.js";
+import { byName, clock, count, duration, href, plural, sum } from "../format.js";
+import { Fresh, unknown } from "../freshness.js";
 import { Card, Head, Metrics, Table, badge, note, reasons, routeLink, waiting } from "../parts.js";
 import { Stages } from "../stages.js";
 import { deadOf, hostsOf, lagOf, taskState, traitsOf } from "./consumers.js";
@@ -32,14 +32,20 @@ const TASKS = [
   ["Dead letters", (task) => deadOf(task, count(task.dead)), "number"],
 ];
 
-function metricsOf({ consumer, watermark_ms: watermark }) {
+function pendingRepairs(repairs) {
+  if (!repairs) return ["Pending repairs", unknown(NOT_RUNNING)];
+  const waited = repairs.pending > 0 && repairs.wait_s > 0 && badge(`for ${duration(1000 * repairs.wait_s)}`, "warn");
+  return [html`Pending repairs ${waited}`, count(repairs.pending), repairs.pending && "warn"];
+}
+
+function metricsOf({ consumer, watermark_ms: watermark, repairs }) {
   const { counters, dropped, dead, kind } = consumer;
   const counted = (name) => (counters ? count(counters[name] ?? 0) : "–");
   const drops = sum(Object.values(dropped ?? {}));
   return [
     ["Lag, in events", lagOf(consumer)],
     ["Read", counted("read")],
-    ...(kind === "pipeline" ? [["Published", counted("published")], ["Watermark", watermark === null ? "–" : clock(watermark)]] : []),
+    ...(kind === "pipeline" ? [["Published", counted("published")], ["Watermark", watermark === null ? "–" : clock(watermark)], pendingRepairs(repairs)] : []),
     [html`Dropped ${drops > 0 && reasons(dropped)}`, dropped ? count(drops) : "–", drops && "warn"],
     ["Dead letters", deadOf(consumer, count(dead)), dead && "warn"],
   ];
@@ -63,11 +69,11 @@ function Gaps({ rows, omitted }) {
 export function ConsumerView({ mesh, subject }) {
   const feed = useFeed("consumer", subject);
   if (!feed.data) return html`<${Head} title=${subject.split("/")[0]} />${waiting(feed)}`;
-  const { consumer, drawing, waiting_for: origins, gaps, letters } = feed.data;
+  const { consumer, drawing, waiting_for: origins, gaps, letters, closed_until_ms: closed } = feed.data;
   const missing = consumer.counters ? "Your role may not see this." : NOT_RUNNING;
   const about = html`
     ${taskState(consumer)}${consumer.pending && badge(`${consumer.pending} pending`, "warn")}${traitsOf(consumer)}
-    ${" on "}${hostsOf(consumer).map((name, place) => [place > 0 && ", ", hostLink(name)])}`;
+    ${" on "}${hostsOf(consumer).map((name, place) => [place > 0 && ", ", hostLink(name)])}${closed !== null && `. Its results before ${clock(closed)} are closed.`}`;
   return html`<${Fresh} of=${feed}>
     <${Head} title=${consumer.name} about=${about} />
     <${Metrics} items=${metricsOf(feed.data)} />

@@ -58,7 +58,7 @@ function Query({ route, query, refresh }) {
   const [now] = useState(Date.now);
   const subject = { route, since_ms: isRange ? since : SPANS[last][1] && now - SPANS[last][1], until_ms: until, device, key, before: query.get("before") ?? "" };
   const widen = (data) => data.rows && !data.events && !isRange && !query.has("last") && location.replace(linkWith(route, { last: "all" }));
-  const feed = useFeed("history", JSON.stringify(subject), { isLast: (data) => data.rows, onData: widen });
+  const feed = useFeed("history", JSON.stringify(subject), { isLast: (data) => data.is_last, onData: widen });
   const go = (changes) => {
     const url = linkWith(route, changes);
     return url === location.hash ? refresh() : location.assign(url);

@@ -6,7 +6,7 @@ import { EventTable, RouteHead } from "../events.js";
 import { byName, count, duration, href, moment, rate } from "../format.js";
 import { Fresh, age, figure } from "../freshness.js";
 import { backlog, freshest, hasPlaceholders, tail, useRoutes } from "../model.js";
-import { Card, Choice, Table, note, reasons, routeLink, waiting } from "../parts.js";
+import { Card, Choice, Table, note, reasons, resultMarks, routeLink, waiting } from "../parts.js";
 import { HistoryView } from "./history.js";
 
 const POINTS_MAX = 4000;
@@ -29,7 +29,7 @@ const CREDIT = [
 const VALUES = [
   ["Time", (row) => moment(row.time / 1e6), "time"],
   ["Key", (row) => row.key ?? "–", "field"],
-  ["Value", (row) => html`<span class="name">${row.value}</span>`, "wide"],
+  ["Value", (row) => html`<span class="name ${row.marks.join(" ")}">${row.value}</span> ${resultMarks(null, row.marks, row.taints)}`, "wide"],
 ];
 
 function Credit({ owner, route }) {
@@ -60,7 +60,7 @@ function Events({ values, select, empty }) {
 /** The events of a local route never leave its node, so the page asks that node. */
 function LocalValues({ owner, route }) {
   const feed = useFeed("local", `${owner} ${route}`);
-  const preview = feed.data?.routes[route];
+  const preview = feed.data?.table;
   const table = preview && html`<${Table} columns=${VALUES} rows=${preview.values} id=${(row) => row.key} empty="No event has been published since the node started." />`;
   return html`
     <${Card} title="Latest values on ${owner}" feed=${feed} aside=${preview?.keys > preview?.values.length && `the first ${preview.values.length} of ${count(preview.keys)} keys`}>
@@ -70,23 +70,32 @@ function LocalValues({ owner, route }) {
 
 /** A route without a declaration may be a local one whose node has not responded yet. */
 function Values({ route, isPending, isOrphaned, isStored }) {
+  const places = useRef(new Map());
   const points = useRef([]);
+  const since = useRef();
+  // A later update or version takes the place of its point.
   const onData = (data) => {
-    // A later update of a result takes the place of its point, and a feed that is repeated sends its last events again.
-    const placeOf = ([time, key, , id, mark]) => (mark === "provisional" ? JSON.stringify([time, key]) : id);
-    const added = data.points.filter((point) => Object.keys(point[2]).length);
-    const taken = new Set(added.flatMap(([time, key, , id]) => [id, JSON.stringify([time, key])]));
-    if (added.length) points.current = [...points.current.filter((point) => !taken.has(placeOf(point))), ...added].slice(-POINTS_MAX);
+    // Stored events may have been corrected while the page was hidden or disconnected.
+    if (data.since_ms !== null && since.current !== data.since_ms) [places.current, points.current] = [new Map(), []];
+    since.current = data.since_ms;
+    const added = Object.entries(data.points);
+    for (const [place, point] of added) {
+      places.current.delete(place);
+      if (point && Object.keys(point[2]).length) places.current.set(place, point);
+    }
+    for (const place of [...places.current.keys()].slice(0, -POINTS_MAX)) places.current.delete(place);
+    if (added.length) points.current = [...places.current.values()].sort(([one], [other]) => one - other);
   };
   const feed = useFeed("route", route, { onData });
   if (!feed.data) return html`<${Card} title="Events">${waiting(isPending ? {} : feed)}<//>`;
   const select = isStored ? (part, value) => href("history", route, { [part]: value }) : undefined;
   const orphaned = isOrphaned && feed.data.keys > 0 ? { error: `${NO_OWNER}.` } : undefined;
+  const empty = isStored ? "No key has a current value. Earlier events may be in History." : "No event has arrived yet.";
   return html`<${Fresh} of=${feed.error ? feed : orphaned}>
     <${ChartCard} title="Recent values" points=${points.current} isFleet=${hasPlaceholders(route)}>
       ${feed.data.skipped > 0 && note(`The route is faster than the chart, which skipped ${count(feed.data.skipped)} events.`)}
     <//>
-    <${Events} values=${feed.data} select=${select} empty=${isOrphaned ? `${NO_OWNER}, so its values are unknown.` : "No event has arrived yet."} /><//>`;
+    <${Events} values=${feed.data} select=${select} empty=${isOrphaned ? `${NO_OWNER}, so its values are unknown.` : empty} /><//>`;
 }
 
 /** A durable route opens on its history. */

@@ -25,7 +25,7 @@ function cause(event, marks) {
         ${event.node && badge(event.task ? `${event.task}, now on ${event.node}` : event.node, "good")}
         ${event.reported_by && badge(`reported by ${event.reported_by}`, "warn")}
         ${event.operator && html`<span>by ${event.operator}</span>`}
-        ${resultMarks(marks[event.event], event.taints)}
+        ${resultMarks(event.event, marks[event.event], event.taints)}
         ${!event.known && (event.silent?.length ? badge("no response", "bad") : badge(MISSING[event.missing] ?? "causes unknown", "warn"))}
         ${event.truncated && badge(`${event.causes.length} of ${event.parents ?? "its"} causes`, "warn")}
         <a class="when" href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
@@ -50,6 +50,28 @@ const remark = ([[text, events], omitted]) => html`
   ${events.length > 0 && html`<${Table} columns=${LACKING} rows=${events} first=${FIRST_ROWS} />`}
   ${omitted > 0 && note(`And ${plural(omitted, "more event")}, which \`meshfold why --expand\` lists.`)}`;
 
+const changedInputs = (word, { events, omitted }) => [
+  events.map((event) => html`
+    <div>
+      ${word} ${event.route ? routeLink(event.route) : "an unknown or hidden event"} ${event.key != null && badge(event.key)}${event.value && html`<code>${event.value}</code>`}
+      ${" "}<a href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
+    </div>`),
+  omitted > 0 && html`<div>${word} ${plural(omitted, "more event")}</div>`,
+];
+
+function Versions({ versions, shown }) {
+  const marksOf = (version) => (version.withdrawn ? ["withdrawn"] : version === versions.at(-1) ? [] : ["replaced"]);
+  const hasInputs = versions.some(({ added, removed }) => added.events.length + removed.events.length > 0);
+  const columns = [
+    ["Changed", ({ changed }) => (changed === null ? "first version" : moment(changed / 1e6)), "time"],
+    ["Value", (version) => html`<span class="name ${marksOf(version)}">${version.value}</span> ${resultMarks(version.event, marksOf(version))}`, hasInputs ? "" : "wide"],
+    ["By", (version) => version.author],
+    ...(hasInputs ? [["Changed input", ({ added, removed }) => [changedInputs("with", added), changedInputs("without", removed)], "wide"]] : []),
+    ["Causes", ({ event }) => (event === shown ? "below" : html`<a href=${href("why", event)}>Why?</a>`), "last"],
+  ];
+  return html`<${Card} title="Versions" aside="The last one counts."><${Table} columns=${columns} rows=${versions} /><//>`;
+}
+
 function Trace({ spans, silent }) {
   const begin = Math.min(...spans.map((span) => span.start_ns));
   const share = (ns) => `${(100 * ns) / (Math.max(...spans.map((span) => span.end_ns)) - begin || 1)}%`;
@@ -67,11 +89,12 @@ function Causes({ event }) {
   const [offset, setOffset] = useState(0);
   const feed = useFeed("why", offset ? `${event} ${offset}` : event, { isLast: (data) => data.trace });
   if (!feed.data) return waiting(feed);
-  const { tree, marks, remarks, trace } = feed.data;
+  const { tree, marks, versions, remarks, trace } = feed.data;
   const pages = tree.stored && tree.truncated && html`
     <button disabled=${!offset} onClick=${() => setOffset(offset - PAGE_CAUSES)}>Previous causes</button>
     <button disabled=${tree.causes.length < PAGE_CAUSES || offset + PAGE_CAUSES >= tree.parents} onClick=${() => setOffset(offset + PAGE_CAUSES)}>Next causes</button>`;
   return html`
+    ${versions.length > 0 && html`<${Versions} versions=${versions} shown=${tree.event} />`}
     <${Card} title="Causes" aside=${pages}><ul class="tree">${cause(tree, marks)}</ul>${!complete(tree) && note(NOT_RETAINED)}${unresponsive(tree.silent)}<//>
     ${remarks?.length > 0 && html`<${Card} title="What it lacks">${remarks.map(remark)}<//>`}
     <${Card} title="Trace" aside=${trace?.trace_id && html`<code>${trace.trace_id}</code>`}>${trace ? html`<${Trace} ...${trace} />` : waiting(feed)}<//>`;
