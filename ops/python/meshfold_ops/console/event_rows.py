@@ -12,7 +12,7 @@ from meshfold_core.model.keys import key_path
 from meshfold_core.model.results import bounds_of
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.node_queries import RoutePreview
-from meshfold_ops.lookup.closed_periods import ClosedTimes
+from meshfold_ops.lookup.closed_periods import ClosedResults
 from meshfold_ops.lookup.result_marks import Mark, marks_of, marks_of_preview
 
 __all__ = ("FIELDS_MAX", "EventRow", "Point", "ValueTable", "point_of", "results_among", "rows_of")
@@ -71,7 +71,7 @@ class ValueTable(Record, frozen=True):
         return cls(rows, preview.keys)
 
 
-def rows_of(events: Iterable[Event[Any]], closed: ClosedTimes | None = None) -> list[EventRow]:
+def rows_of(events: Iterable[Event[Any]], closed: ClosedResults | None = None) -> list[EventRow]:
     """Return the rows of a table."""
     return [_row(event, closed, pictured=place < PICTURES_MAX) for place, event in enumerate(events)]
 
@@ -95,7 +95,7 @@ def _short(name: str) -> str:
     return name if len(name) <= CELL_CHARS_MAX else "…" + name[-CELL_CHARS_MAX:]
 
 
-def _row(event: Event[Any], closed: ClosedTimes | None, *, pictured: bool) -> EventRow:
+def _row(event: Event[Any], closed: ClosedResults | None, *, pictured: bool) -> EventRow:
     fields = list(_fields(_value(event), ""))
     return EventRow(
         id=event.id,

@@ -26,7 +26,7 @@ from meshfold_mesh.route_lookup.routes import LOAD_S, ReadArguments, find_route
 from meshfold_native import offer_corrections
 from meshfold_ops.console.event_rows import EventRow, Point, point_of, results_among, rows_of
 from meshfold_ops.console.schedule import next_step
-from meshfold_ops.lookup.closed_periods import ClosedTimes, find_closed_times
+from meshfold_ops.lookup.closed_periods import ClosedResults, find_closed_times
 
 __all__ = ("RouteFeed",)
 
@@ -150,7 +150,7 @@ class _ClosedPeriods:
     """Follows the closed periods of the results on a page."""
 
     def __init__(self) -> None:
-        self.times = ClosedTimes({})
+        self.times = ClosedResults({})
 
     async def follow(self, node: Node, shown: Callable[[], Iterable[Event[Any]]]) -> None:
         while True:
@@ -183,7 +183,9 @@ class RouteFeed:
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
         earlier = _EarlierValues(() if route.is_durable else graph.latest_by_key(route).values())
-        stored, recent, closed = _StoredValues(), _RecentValues(), _ClosedPeriods()
+        stored = _StoredValues()
+        recent = _RecentValues()
+        closed = _ClosedPeriods()
         newest: list[Event[Any]] = []
         shown: object = None
         values = _Values(time.time_ns() // 10**6 if route.has_history else None, 0, [], [], {}, 0)
@@ -219,7 +221,8 @@ class RouteFeed:
                     added = recent.add(events[-POINTS_MAX:])
                     # Lists that stay the same object are not sent again.
                     state = len(latest), stored.batches, closed.times
-                    has_changed, shown = bool(events) or state != shown, state
+                    has_changed = bool(events) or state != shown
+                    shown = state
                     values = _Values(
                         since_ms=values.since_ms,
                         keys=len(latest),

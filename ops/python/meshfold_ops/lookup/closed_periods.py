@@ -24,7 +24,7 @@ from meshfold_ops.lookup.consumers import NOT_RUNNING, consumer_of, consumer_row
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
 
-__all__ = ("ClosedTimes", "Differences", "close_period", "find_closed_times", "list_differences")
+__all__ = ("ClosedResults", "Differences", "close_period", "find_closed_times", "list_differences")
 
 #: The producer and the tag of the route of a result.
 type _Writer = tuple[bytes, bytes]
@@ -35,7 +35,7 @@ def _writer_of(event_id: str) -> _Writer:
     return producer, tag
 
 
-class ClosedTimes(NamedTuple):
+class ClosedResults(NamedTuple):
     """The times before which some results are known to be closed."""
 
     until_ns: Mapping[_Writer, int]
@@ -76,7 +76,7 @@ async def close_period(node: Node, tasks: Sequence[ListedTask], until_ns: int) -
     return closed.until_ns, all(await all_of(map(sync, tasks)))
 
 
-async def find_closed_times(node: Node, results: Collection[str]) -> ClosedTimes | None:
+async def find_closed_times(node: Node, results: Collection[str]) -> ClosedResults | None:
     """Return the closed times for the results with these ids, or None if the voters do not tell."""
     writers = set(map(_writer_of, results))
     try:
@@ -93,7 +93,7 @@ async def find_closed_times(node: Node, results: Collection[str]) -> ClosedTimes
     rows = zip(wanted, await consumer_rows(node, wanted), strict=True)
     closed = {task.producer: row.closed_until_ns or 0 for task, row in rows}
     times = {writer: min(closed[task.producer] for task in own) for writer, own in tasks_of.items() if own}
-    return ClosedTimes({writer: until_ns for writer, until_ns in times.items() if until_ns})
+    return ClosedResults({writer: until_ns for writer, until_ns in times.items() if until_ns})
 
 
 async def _list_of(node: Node, task: ListedTask, since_ns: int, until_ns: int | None) -> DifferencePage:

@@ -77,7 +77,8 @@ async def _describe(node: Node, before: Event[Any] | None, event: Event[Any]) ->
     own = await node.diagnostics.why(event.id)
     added = removed = ChangedInputs()
     if before is not None and event.operator is not None:
-        added, removed = await _only_in(node, event, before), await _only_in(node, before, event)
+        added = await _only_in(node, event, before)
+        removed = await _only_in(node, before, event)
     return EventVersion(
         event.id,
         " through ".join([*(guard for guard in event.guards if _is_token(guard)), own.node]),

@@ -13,7 +13,7 @@ from meshfold_core.model.versions import CurrentVersions
 from meshfold_mesh.protocol.lineage import Cause, ProvisionalCause
 from meshfold_mesh.protocol.node_queries import Preview
 from meshfold_mesh.route_lookup.routes import stored_route
-from meshfold_ops.lookup.closed_periods import ClosedTimes, find_closed_times
+from meshfold_ops.lookup.closed_periods import ClosedResults, find_closed_times
 from meshfold_ops.lookup.omissions import EVENTS_MAX
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def _marks(
     return [mark for mark, applies in marks.items() if applies]
 
 
-def marks_of(event: Event[Any], closed: ClosedTimes | None = None) -> list[Mark]:
+def marks_of(event: Event[Any], closed: ClosedResults | None = None) -> list[Mark]:
     """Return the marks of the newest version of an event, the most important first."""
     is_closed = closed is not None and closed.covers(event.id, event.time)
     return _marks(_version_of(event), event.taints, is_provisional=event.provisional, is_closed=is_closed)
@@ -122,5 +122,5 @@ async def _versions(node: Node, route: str, causes: Sequence[Cause]) -> dict[str
         # History omits the results that a later update or a rewind has replaced.
         versions = {cause.event: "replaced" for cause in causes if _is_stored_result(cause)}
     wanted = {cause.event for cause in causes}
-    found = (event for event in events if event.id in wanted)
-    return versions | {event.id: _version_of(event, corrections.newest(event)) for event in found}
+    own = (event for event in events if event.id in wanted)
+    return versions | {event.id: _version_of(event, corrections.newest(event)) for event in own}
