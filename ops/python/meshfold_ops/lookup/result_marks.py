@@ -122,5 +122,7 @@ async def _versions(node: Node, route: str, causes: Sequence[Cause]) -> dict[str
         # History omits the results that a later update or a rewind has replaced.
         versions = {cause.event: "replaced" for cause in causes if _is_stored_result(cause)}
     wanted = {cause.event for cause in causes}
-    own = (event for event in events if event.id in wanted)
-    return versions | {event.id: _version_of(event, corrections.newest(event)) for event in own}
+    for event in events:
+        if event.id in wanted:
+            versions[event.id] = _version_of(event, corrections.newest(event))
+    return versions
