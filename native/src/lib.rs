@@ -121,7 +121,7 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::repairs::{
-        StageReach, begin_batch_run, correct_table, final_times, observed_items,
+        StageReach, begin_batch_run, correct_table, cut_windows, final_times, observed_items,
         set_repaired_outputs, take_batch_failures, take_invalid,
     };
     #[pymodule_export]

@@ -78,6 +78,22 @@ pub(crate) fn final_times(
     Ok((times.others, listed.collect()))
 }
 
+/// Let the windows of an output begin after these times of their full keys. Returns those that are within a window.
+#[pyfunction]
+pub(crate) fn cut_windows(
+    graph: &GraphBase,
+    output: &Bound<'_, RouteBase>,
+    cuts: HashMap<Option<String>, i64>,
+) -> PyResult<HashMap<Option<String>, i64>> {
+    let route = graph.index(output.py(), output)?;
+    let cuts = cuts.into_iter().map(|(key, ns)| (key.map(Into::into), ns));
+    let kept = graph.state().engine.cut_windows(route, &cuts.collect());
+    let kept = kept.into_iter();
+    Ok(kept
+        .map(|(key, ns)| (key.as_deref().map(Into::into), ns))
+        .collect())
+}
+
 /// Apply revisions of a route to the lookups whose table it is.
 #[pyfunction]
 pub(crate) fn correct_table(

@@ -8,6 +8,7 @@ use super::{Engine, Kind};
 use crate::event::{Event, EventId, Tag};
 use crate::gap::{Gap, Scope, TIMES};
 use crate::node::Sink;
+use crate::operator::Cuts;
 use crate::operator::batch_run::{BatchRun, Observed};
 use crate::operator::invalid::{FinalTimes, Repaired, StagePlace};
 use crate::operator::traits::{Keeps, Keying, Traits};
@@ -163,6 +164,17 @@ impl Engine {
             }
         }
         all
+    }
+
+    /// Cut the last windows of the operator that writes a route. See `Operator::cut_windows`.
+    pub fn cut_windows(&mut self, route: usize, cuts: &Cuts) -> Cuts {
+        let writer = self.routes[route].writers.first();
+        let node = writer.and_then(|writer| self.nodes.get_mut(writer));
+        node.and_then(|node| {
+            let mut stages = (0..node.stages.len()).rev();
+            stages.find_map(|stage| node.operator(stage)?.cut_windows(cuts))
+        })
+        .unwrap_or_default()
     }
 
     /// Return up to which times the results of some keys on a route are final. See `Operator::seal`.

@@ -4,6 +4,7 @@
 //! in the items, and in `on_time` if the operator asked for it. It calls no foreign code, and its state is bounded. To
 //! add an operator, create a file in this folder with a `build` function, and add its kind to `build` below.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value as Config;
@@ -93,6 +94,9 @@ pub use state_gaps::StateGaps;
 pub use trail::Trail;
 use traits::Traits;
 
+/// For each key, the last ns of the last window for which an earlier version has published a result.
+pub type Cuts = BTreeMap<crate::key::FullKey, i64>;
+
 /// What the later stages need of an operator.
 #[derive(Clone, Copy, Debug)]
 pub struct Lead {
@@ -162,6 +166,12 @@ pub trait Operator: Send {
 
     /// For `GapEffect::UntilReplaced`: return the item of a port that the next result of a key depends on.
     fn newest(&self, _port: usize, _key: &crate::key::FullKey) -> Option<&Item> {
+        None
+    }
+
+    /// Let the windows that span the cuts of their keys begin after them. Returns those cuts, or None if it has no
+    /// windows on event time.
+    fn cut_windows(&mut self, _cuts: &Cuts) -> Option<Cuts> {
         None
     }
 

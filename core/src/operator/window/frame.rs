@@ -150,6 +150,11 @@ impl Frame {
         }
     }
 
+    /// Whether every time is in exactly one window.
+    pub(super) fn is_tumbling(&self) -> bool {
+        !matches!(self, Self::Even { width, slide } if slide != width)
+    }
+
     /// Return the last time that is in the same windows as `time`.
     pub(super) fn slice(&self, time: i64) -> i64 {
         match self {

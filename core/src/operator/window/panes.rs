@@ -4,6 +4,7 @@
 //! result, unless it has no items. An item is added to each of its windows that is not final. If there is none, or its
 //! own origin has passed them all, the item is late. `provisional.rs` has the results before the final one.
 
+mod cuts;
 mod known_keys;
 mod limits;
 mod outages;
@@ -37,7 +38,7 @@ use crate::operator::watermark::{
     self, Arrival, Beat, Clock, NOTHING, Results, UNKNOWN, Waiting, Watermarks,
 };
 use crate::operator::{
-    BuildError, Item, Lead, Operator, Out, Ran, Table, load_extended, save_extended,
+    BuildError, Cuts, Item, Lead, Operator, Out, Ran, Table, load_extended, save_extended,
 };
 use crate::origin::{Origin, SHARED};
 use crate::progress::{News, Progress};
@@ -105,6 +106,7 @@ pub(super) struct Windowed<S> {
     swept: usize,
     pause: Option<Pause>,
     deferred: Sorted<u64, Deferred>,
+    cuts: Cuts,
 }
 
 impl<S: Shape> Windowed<S> {
@@ -155,6 +157,7 @@ impl<S: Shape> Windowed<S> {
             swept: 0,
             pause: None,
             deferred: Sorted::default(),
+            cuts: Cuts::new(),
         }
     }
 
@@ -209,7 +212,11 @@ impl<S: Shape> Windowed<S> {
         let known = self.keys.get(&key).map(|known| &known.state);
         let (number, done) = known.map_or((u64::MAX, UNKNOWN), |open| (open.number, open.done));
         let closed = self.closed_by(&arrival).max(done);
-        match self.shape.fit(&self.slices, number, time, closed) {
+        let fit = match self.cut_after(&key, time) {
+            cut if cut <= closed.min(NOTHING - 1) => Fit::Late,
+            _ => self.shape.fit(&self.slices, number, time, closed),
+        };
+        match fit {
             Fit::Late => {
                 self.state.late += u64::from(!item.is_provisional);
                 if !item.is_provisional {
@@ -247,7 +254,7 @@ impl<S: Shape> Windowed<S> {
 
     fn insert(&mut self, key: &Key, mut item: Item, arrival: &Arrival, out: &mut Out) {
         let (now, opened) = (item.ingest, self.opened_by(&item, out));
-        let closed = self.closed_by(arrival);
+        let (closed, cut) = (self.closed_by(arrival), self.cut_after(key, item.time));
         let next_number = &mut self.state.next_number;
         let entry = self.keys.touch_or(key, || {
             *next_number += 1;
@@ -293,7 +300,7 @@ impl<S: Shape> Windowed<S> {
         self.state.added += 1;
         item.ingest = self.state.added;
         let (time, is_new) =
-            (self.shape).insert(&mut self.slices, number, &self.content, item, opened);
+            (self.shape).insert(&mut self.slices, number, &self.content, item, opened, cut);
         if let Some(id) = update {
             self.updates.insert(id, (key.clone(), (number, time)));
         }
@@ -430,14 +437,18 @@ impl<S: Shape> Windowed<S> {
         let Some(pane) = self.next_final(open).filter(|pane| pane.end <= until) else {
             return false;
         };
+        let pane = self.after_cut(key, pane);
         let (number, before) = (open.number, self.before(open, pane));
         if self.memory.is_default {
             self.omit_empty_windows(key, open, pane, out);
         }
         let gap_taints = self.gap_taints(key, open, pane);
         let mut summary = self.summary(number, pane, forced.is_some());
-        let known = (summary.as_ref()).and_then(|own| self.known_after(open, pane, own));
-        if let (None, Some(known), true) = (&summary, &open.known, self.memory.has_empty) {
+        let earlier = self.before_cut(key, open, pane);
+        let last = summary.as_ref().or(earlier.as_ref());
+        let known = last.and_then(|own| self.known_after(open, pane, own));
+        let newest = known.as_ref().or(open.known.as_ref());
+        if let (None, Some(known), true) = (&summary, newest, self.memory.has_empty) {
             // Without a watermark, only the windows between those with items are known to be empty.
             let is_complete = out.batch.as_ref().is_some_and(|it| pane.end <= it.until);
             let is_last = || self.shape.next(&self.slices, number, open.done).is_none();
@@ -590,6 +601,10 @@ impl<S: Shape> Operator for Windowed<S> {
 
     fn seal(&mut self, scope: &Scope, out: &Out) -> Option<FinalTimes> {
         Some(self.watermarks.seal(scope, out))
+    }
+
+    fn cut_windows(&mut self, cuts: &Cuts) -> Option<Cuts> {
+        Some(self.set_cuts(cuts.clone()))
     }
 
     fn accept_gaps(&mut self, until: i64) {

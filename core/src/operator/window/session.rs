@@ -43,6 +43,7 @@ impl Shape for Sessions {
         content: &Content,
         item: Item,
         _: i64,
+        _: i64,
     ) -> (i64, bool) {
         let (before, after) = self.near(slices, key, item.time);
         let first = before.unwrap_or(item.time);

@@ -101,6 +101,7 @@ pub(super) trait Shape: Send {
     /// Add an item that belongs in a window. Returns its slice, and whether that is new or has another end now.
     ///
     /// * `opened`: the time of storage from which `idle` counts
+    /// * `cut`: the time at which the slice of a window with fixed ends has to end at the latest
     fn insert(
         &self,
         slices: &mut Slices,
@@ -108,6 +109,7 @@ pub(super) trait Shape: Send {
         content: &Content,
         item: Item,
         opened: i64,
+        cut: i64,
     ) -> (i64, bool);
 
     /// Return the first window with items that ends after a time.

@@ -25,8 +25,9 @@ impl Shape for Frame {
         content: &Content,
         item: Item,
         opened: i64,
+        cut: i64,
     ) -> (i64, bool) {
-        let time = self.slice(item.time);
+        let time = self.slice(item.time).min(cut);
         if let Some(slice) = slices.get_mut(&(key, time)) {
             let is_earlier = opened < slice.time && item.is_provisional;
             if is_earlier {

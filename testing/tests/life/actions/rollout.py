@@ -105,7 +105,9 @@ class _Site:
             results = [(stored[event.id], event.value["count"], event.value["sum"]) for event in written]
         for row, count, total in results:
             taints = tuple(map(str, row.taints))
-            self.log.rows.append(RolloutRow(row.time + 1, count, total, row.value.max, taints))
+            self.log.rows.append(
+                RolloutRow(row.window_start, row.time + 1, count, total, row.value.max, taints)
+            )
         self.log.is_finished = True
 
     def _revision(self) -> int | None:

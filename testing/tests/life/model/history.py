@@ -322,6 +322,7 @@ class Formula(NamedTuple):
 
 @dataclass(frozen=True)
 class RolloutRow:
+    start_ns: int
     end_ns: int
     count: int
     sum: float

@@ -26,7 +26,10 @@ def check_rollout(history: History) -> Iterator[Violation]:
 
 
 def _is_right(row: RolloutRow, site: SiteLog, formula: Formula) -> bool:
+    """The first row of another width begins where the last one of the earlier width ends."""
     start_ns = row.end_ns - formula.width_ns
+    if start_ns < row.start_ns and any(other.end_ns == row.start_ns for other in site.rows):
+        start_ns = row.start_ns
     values = [value * formula.factor for at_ns, value in site.readings if start_ns <= at_ns < row.end_ns]
     expected = len(values), sum(values), max(values, default=0) if formula.has_max else None
     return row.end_ns % formula.width_ns == 0 and (row.count, row.sum, row.max) == expected

@@ -133,6 +133,7 @@ impl<S: Shape> Windowed<S> {
         let Some(entry) = self.keys.get(key) else {
             return;
         };
+        let pane = self.after_cut(key, pane);
         let (summary, taints) = (self.summary(entry.state.number, pane, true), entry.mark);
         let taints = taints | self.gap_taints(key, &entry.state, pane);
         let before = self.before(&entry.state, pane);

@@ -32,6 +32,7 @@ impl<S: Shape> Windowed<S> {
         let is_plain = port == 0
             && !self.memory.has_empty
             && chunk.keys.is_none()
+            && self.cuts.get(&None).is_none_or(|cut| *cut < first.time)
             && clock.is_plain()
             && clock.grace == 0;
         let held = rows * usize::from(self.content.keeps_all());

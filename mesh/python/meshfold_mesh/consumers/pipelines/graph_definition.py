@@ -32,7 +32,7 @@ from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepeats
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import is_widened, saved_widths
-from meshfold_mesh.consumers.pipelines.rebuild.state_loss import require_no_loss
+from meshfold_mesh.consumers.pipelines.rebuild.state_loss import missing_input, require_no_loss
 from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
@@ -229,16 +229,29 @@ class GraphDefinition(TaskDefinition):
         head = graph.head
         lost = graph.task.lost_state()
         passed = graph.offset.offset if graph.replay.rewind is None else graph.replay.rewind.passed
+        stored_ns = head.first_offset.stream_offset.time_ns, head.stored_ns
+        # An output that has moved to a new input gets its windows again.
+        moved = graph.rebuild.outputs_only_of(graph.replay.unread_inputs)
+        if (
+            lost is not None
+            and lost.is_optional
+            and (why := await missing_input(context, lost.needs, stored_ns))
+        ):
+            _log.warning("%s keeps its state, although %s: %s", self.name.text, lost.change, why)
+            graph.task.keep_state()
+            lost = None
         if lost is None or passed is None:
+            await self._load_closed_windows(context, checkpoints, graph, moved)
             return
         if self._spec.rebuild_needs is not None and graph.replay.rewind is None:
-            stored_ns = head.first_offset.stream_offset.time_ns, head.stored_ns
             node = context.me.name if checkpoints.is_local else ""
             await require_no_loss(context, self, lost.change, lost.needs, stored_ns=stored_ns, node=node)
         self.admit_rebuild()
         _log.warning("%s rebuilds its state: %s", self.name.text, lost.change or "it has a new operator")
-        continued = [*lost.retimed, *(graph.replay.rewind.continued if graph.replay.rewind else ())]
-        await self._load_closed_windows(context, checkpoints, graph, continued)
+        continued = [*lost.retimed, *moved, *(graph.replay.rewind.continued if graph.replay.rewind else ())]
+        await self._load_closed_windows(
+            context, checkpoints, graph, [*continued, *graph.rebuild.lookbacks(lost.kept)]
+        )
         new = [route for route in self.inputs if route in graph.replay.new_inputs]
         is_readable = context.log.reachable or all(route.local for route in new)
         if new and is_readable and not head.start and graph.task.can_replay(lost.kept):
@@ -250,18 +263,20 @@ class GraphDefinition(TaskDefinition):
         self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph, addresses: Sequence[str]
     ) -> None:
         dependencies = Dependencies(graph.graph)
-        for address in addresses:
-            graph.results.closed.forget(address)
-        for route in self.outputs if context.log.reachable else ():
+        for route in (route for route in self.outputs if route.address in addresses):
+            graph.results.closed.forget(route.address)
+            last_ns: dict[str | None, int] = {}
             is_stored = route.has_history and not route.local and route.address in graph.head.marks.newest
-            if is_stored and route.address in addresses and is_window_output(dependencies, route):
+            if is_stored and context.log.reachable and is_window_output(dependencies, route):
                 try:
                     async with asyncio.timeout(QUERY_S):
                         await checkpoints.wait_until_stored()
                     scanner = context.durable.scanner(route, QUERY_S)
-                    await graph.results.closed.load(scanner, checkpoints.producer, checkpoints.state.outputs)
+                    unsent = checkpoints.state.outputs
+                    last_ns = await graph.results.closed.load(scanner, checkpoints.producer, unsent)
                 except (GrantDenied, TimeoutError) as error:
                     _log.warning("%s may publish a window again: %r", self.name.text, error)
+            graph.results.cuts.replace(graph.graph, route, last_ns)
 
     async def _start_live(
         self, context: RunContext, scope: Scope, graph: TaskGraph, inputs: TaskInputs

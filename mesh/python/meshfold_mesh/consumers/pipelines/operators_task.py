@@ -4,7 +4,7 @@ import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import combinations
 from typing import Any, Final
@@ -152,6 +152,10 @@ class OperatorWiring:
     def reads_progress(self) -> bool:
         """Whether it needs the progress reports of its inputs."""
         return bool(self.timed_inputs or self.reported_outputs)
+
+    def followed_by(self, step: Build) -> OperatorWiring:
+        """Return a wiring whose function ends with a further step."""
+        return replace(self, build=lambda graph: (self.build(graph), step(graph)))
 
     @classmethod
     def of(
@@ -365,7 +369,7 @@ class OperatorsTask(Task):
         self._kept = {name: context.saved[name] for name in context.saved if name.startswith(_KEPT)}
         self._graph = context.graph
         self._counters = context.counters
-        self._wiring = self.wiring = wiring
+        self._wiring = self.wiring = wiring = wiring.followed_by(context.cut_windows)
         self._routes = dict.fromkeys((*wiring.routes, *wiring.outputs))
         self._failures = 0
         self._late = 0
@@ -581,6 +585,11 @@ class OperatorsTask(Task):
     def lost_state(self) -> LostState | None:
         """See `Task.lost_state`."""
         return self._operators.lost
+
+    def keep_state(self) -> None:
+        """See `Task.keep_state`."""
+        self._counters["states_dropped"] -= len(self._operators.dropped)
+        self._operators.lost = None
 
     def can_replay(self, kept: Collection[str]) -> bool:
         """See `Task.can_replay`."""

@@ -7,11 +7,13 @@ from typing import Final
 from meshfold_core.graph import Graph
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.pipelines.rebuild.added_results import AddedResults
 from meshfold_mesh.consumers.pipelines.rebuild.closed_windows import ClosedWindows
 from meshfold_mesh.consumers.pipelines.rebuild.kept_results import KeptResults
 from meshfold_mesh.consumers.pipelines.rebuild.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepeats
+from meshfold_mesh.consumers.pipelines.rebuild.window_cuts import WindowCuts
 from meshfold_mesh.consumers.pipelines.replay import Replay
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
@@ -41,9 +43,18 @@ class PublishedResults:
         self.repeats: Final = repeats
         self.kept: Final = KeptResults(spec.outputs, saved, commands.gaps, rewind)
         self.closed: Final = ClosedWindows(spec.outputs, saved)
+        self.cuts: Final = WindowCuts(spec.outputs, saved)
         if rewind is not None and not rewind.is_silent:
             self.closed.clear()
+            self.cuts.keep_before(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
         self._filter = self._result_filter()
+        self._added: AddedResults | None = None
+
+    def attach(self, graph: Graph) -> None:
+        """Find the stateless outputs of new inputs, once the operators are installed."""
+        if self._filter is not None and self._rewind and self._rewind.is_silent and self._backfill is None:
+            self._added = AddedResults(graph, self._spec, self._rewind.continued)
+            self._filter.include(self._added.outputs)
 
     @property
     def graph_incarnation(self) -> bytes | None:
@@ -96,6 +107,7 @@ class PublishedResults:
         ]
         for output, omitted in zip(outputs, repeats, strict=True):
             omitted.update(self.kept.omitted_in(output, now_ns))
+            omitted.update(() if self._added is None else self._added.repeats_in(output))
         if self._filter is None and any(repeats):
             since_ns = dict.fromkeys(self._spec.outputs, ALL_TIMES)
             self._filter = ResultFilter(

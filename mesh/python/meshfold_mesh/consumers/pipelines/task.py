@@ -53,6 +53,8 @@ class LostState(NamedTuple):
     change: str
     #: what it takes to replace that state
     needs: RebuildNeeds
+    #: whether the saved state still fits, because only a `key_by` function was edited
+    is_optional: bool = False
 
 
 class Task(ABC):
@@ -157,6 +159,9 @@ class Task(ABC):
         """Return what has to be rebuilt, if the saved state of an operator is missing or does not fit."""
         return None
 
+    def keep_state(self) -> None:  # noqa: B027
+        """Continue with the saved state, although `lost_state` has an optional rebuild."""
+
     def can_replay(self, kept: Collection[str]) -> bool:
         """Return whether a replay rebuilds the state of all other operators, and has no side effects."""
         return True
@@ -247,6 +252,8 @@ class TaskContext:
     unread_inputs: Collection[Route[Any]] = ()
     #: whether the rules make a route shreddable
     is_shreddable: Callable[[Route[Any]], bool] = lambda route: False
+    #: see `WindowCuts.apply`
+    cut_windows: Callable[[Graph], object] = bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -140,11 +140,13 @@ class TaskGraph:
                 self.replay.new_inputs,
                 self.replay.unread_inputs,
                 is_shreddable,
+                self.results.cuts.apply,
             )
         )
         # While it replays, readers still have to wait for the origins of its earlier state.
         if checkpoints.has_retired_runners and rewind is None and self.task.progress is not None:
             self.task.progress.plan_reset()
+        self.results.attach(graph)
         if repeats is not None:
             repeats.attach(graph, head.first_inputs_ns, head.marks.newest)
         self._clock.flows = self.task.has_workers
@@ -155,6 +157,8 @@ class TaskGraph:
         self._wall_ns: Callable[[], int] = lambda: clock.now()[0]
         self.repairs: Final = Repairs(graph, saved, self.counters, self._wall_ns)
         self._has_predecessors = has_predecessors and not saved
+        #: whether the state is that of another version of the program
+        self.is_edited = False
         #: when the input was stored that the last checkpoint had
         self._captured_ns = head.stored_ns
         self.recorder: Final = GapRecorder(
@@ -200,6 +204,7 @@ class TaskGraph:
                 past.record_time(0, 0)
         elif past.version != task.wiring.program:
             past.kept_ns = max(past.kept_ns, next_ns)
+            self.is_edited = True
         start = self.spec.start
         if repairs.is_new and start is not None and start.position.event_time_ns is not None:
             past.start_ns = min(start.position.event_time_ns, now_ns if newest_ns is not None else LAST_NS)
@@ -354,6 +359,7 @@ class TaskGraph:
             **self.commands.parts,
             **head.parts,
             **self.results.closed.parts,
+            **self.results.cuts.parts,
             **self.recorder.combined.parts,
             **self.offset.capture(offset, whole=whole),
         }, outputs

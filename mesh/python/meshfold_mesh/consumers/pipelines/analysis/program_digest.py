@@ -1,6 +1,6 @@
-"""A digest of all that the results of a pipeline are computed with. It does not decide about its state."""
+"""Digests of the functions of a pipeline: of all that computes its results, and of what selects its keys."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from meshfold_core.graph import Graph
@@ -14,10 +14,11 @@ from meshfold_mesh.consumers.pipelines.analysis.code_digest import code_digest
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_native import notes
 
-__all__ = ("program_digest",)
+__all__ = ("key_digests", "program_digest")
 
 #: The functions of an actor that are none of its stages.
 _HOOKS: Final = ("failed", "state", "wake", "tick")
+_KEYS: Final = ("key", "key_per_device")
 
 
 def _stages(installed: Installed) -> list[object]:
@@ -28,6 +29,19 @@ def _stages(installed: Installed) -> list[object]:
         else [function.partition(" ")[0] for function in stage["with"]["functions"]]
         for stage in installed.spec["stages"]
     ]
+
+
+def key_digests(graph: Graph, wiring: Dependencies, names: Iterable[str]) -> dict[str, bytes]:
+    """Return the digest of the `key_by` functions in and before each of these operators that has any."""
+    installed = notes(graph)
+    own = {
+        name: code_digest(functions)
+        for name, info in wiring.operators.items()
+        if isinstance(note := installed.get(info.id), Installed)
+        and (functions := [function for run in note.functions for way, function in run if way in _KEYS])
+    }
+    leading = {name: own.keys() & {name, *wiring.before([name]).operators} for name in names}
+    return {name: digest(sorted(own[other] for other in found)) for name, found in leading.items() if found}
 
 
 def program_digest(graph: Graph, wiring: Dependencies, outputs: Sequence[Route[Any]]) -> bytes:

@@ -11,7 +11,7 @@ Invariants:
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Final, Literal
 
@@ -63,6 +63,8 @@ RETRIES_NS: Final = (60 * 10**9, 300 * 10**9, 1800 * 10**9)
 FUTURE_NS: Final = 86_400 * 10**9
 #: The producer of the ranges that a rebuild has found again.
 _REPLAYED: Final = b"replay"
+#: That of the results for which an earlier version of a function has left state.
+_EDITED: Final = b"edited"
 
 #: Where a cause was found: at an input, or by a stage, as late input or as a loss.
 type _Found = Literal["input", "stage", "loss"]
@@ -149,6 +151,25 @@ class Repairs:
                 if (keys := reach.keys_of(route, cause.keys)) is not None:
                     self._add_cause(address, cause._replace(keys=keys), producer, "input")
 
+    def invalidate_open(self, stored_ns: int, rebuilt: Container[str]) -> None:
+        """Have the results recomputed that are not final yet, because a function was edited.
+
+        :param stored_ns: when the last input of the state was stored
+        :param rebuilt: the addresses of the outputs whose state is rebuilt instead
+        """
+        now_ns = self._now_ns()
+        for address, (_, reach) in self._outputs.items():
+            if reach.outcome != "recomputed" or address in rebuilt:
+                continue
+            final = self._final(address, ALL_KEYS)
+            since_ns = max(_least_ns(final, ALL_KEYS), self.past.oldest_ns() - 1, self.past.start_ns) + 1
+            cause_ns = max(stored_ns, min(final.latest_ns + 1, now_ns + FUTURE_NS))
+            results = reach.affected(Range(ALL_KEYS, cause_ns, cause_ns), at_input=False)
+            if since_ns <= results.until_ns:
+                results = results._replace(since_ns=since_ns)
+                edited = Invalid(address, results, cause_ns, _EDITED, now_ns, "open", since_ns, is_loss=True)
+                self.invalid.add(edited, now_ns)
+
     def check_closed(self, since_ns: int) -> None:
         """Have the closed results from a time on compared with their input, which has changed."""
         results = Range(ALL_KEYS, max(since_ns, self.past.start_ns, 0), self.closed_ns - 1)
@@ -169,6 +190,9 @@ class Repairs:
     def _add_cause(self, address: str, cause: Range, producer: bytes, place: _Found) -> None:
         results = self._outputs[address][1].affected(cause, at_input=place == "input")
         since_ns = self.past.oldest_ns() if results.since_ns <= FIRST_NS + 1 else results.since_ns
+        if FIRST_NS + 1 < cause.since_ns < self.past.kept_ns:
+            # The windows of an earlier version may have had other ends.
+            since_ns = min(since_ns, cause.since_ns)
         since_ns = max(since_ns, self.past.start_ns, self.rewound_ns)
         if since_ns <= results.until_ns:
             now_ns = self._now_ns()
@@ -222,16 +246,15 @@ class Repairs:
                 continue
             keys = Keys("key", key)
             state: State = "due"
+            is_loss = invalid.is_loss and invalid.producer != _EDITED
             if not is_prompt:
-                partial.update(() if invalid.is_loss else [event.seq])
+                partial.update(() if is_loss else [event.seq])
             elif event.result_id is not None and event.time <= self._final(output.address, keys).of(key):
                 provisional.add(event.seq)
                 state = "awaited"
             results = Range(keys, event.time, event.time)
             producer = b"" if invalid.producer == _REPLAYED else invalid.producer
-            own = Invalid(
-                output.address, results, event.time, producer, now_ns, state, is_loss=invalid.is_loss
-            )
+            own = Invalid(output.address, results, event.time, producer, now_ns, state, is_loss=is_loss)
             self.invalid.add(own, now_ns)
         if not (provisional or partial):
             return output

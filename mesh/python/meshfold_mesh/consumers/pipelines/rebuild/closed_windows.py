@@ -14,6 +14,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.ranges import key_text
 from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.history.scanner import Scanner
@@ -30,14 +31,18 @@ _PART: Final = "closed windows"
 _RECORD: Final = VersionedCodec("pipeline.closed_windows", dict[str, dict[bytes, int]], since=4)
 
 
-def _newest(times_ns: dict[bytes, int]) -> dict[bytes, int]:
+#: The time of the last final result, by the digest and the text of a full key.
+type _Times = dict[tuple[bytes, str | None], int]
+
+
+def _newest(times_ns: _Times) -> _Times:
     return dict(heapq.nlargest(KEYS_MAX, times_ns.items(), key=itemgetter(1)))
 
 
-def _record(times_ns: dict[bytes, int], result: Event[Any]) -> None:
+def _record(times_ns: _Times, result: Event[Any]) -> None:
     if not result.provisional:
-        digest = digest_of(result.full_key)
-        times_ns[digest] = max(result.time, times_ns.get(digest, ALL_TIMES))
+        key = digest_of(result.full_key), key_text(result)
+        times_ns[key] = max(result.time, times_ns.get(key, ALL_TIMES))
 
 
 class ClosedWindows:
@@ -71,17 +76,23 @@ class ClosedWindows:
         """Return whether it has that of every key with a stored result."""
         return 0 < len(self._times_ns.get(address, ())) < KEYS_MAX
 
-    async def load(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> None:
-        """Read what a producer has published on an output. It raises the errors of `Node.history`."""
-        await scanner.run(partial(self._scan, scanner, producer, unsent))
+    async def load(
+        self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]
+    ) -> dict[str | None, int]:
+        """Read what a producer has published on an output, and return the last time of each full key.
 
-    async def _scan(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> None:
+        It raises the errors of `Node.history`.
+        """
+        times_ns = await scanner.run(partial(self._scan, scanner, producer, unsent))
+        return {text: ns for (_, text), ns in times_ns.items()}
+
+    async def _scan(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> _Times:
         route = scanner.route
         if (index := await scanner.index()) is None:
-            return
+            return {}
         await index.load(scanner.on_progress)
         intake = Intake(scanner.route, scanner.refusals)
-        times_ns: dict[bytes, int] = {}
+        times_ns: _Times = {}
         open_ns = ALL_TIMES
         settings = ReaderSettings(payloads=False)
         async with scanner.read(index, index.plan(index.blocks), ReaderOffset(), settings) as batches:
@@ -98,9 +109,11 @@ class ClosedWindows:
         for output in (own for own in unsent if own.count and own.address == route.address):
             for event in batch_events(route, output.meta, None, bytes(8), bytes(8), ()):
                 _record(times_ns, event)
-        self._set(self._times_ns | {route.address: _newest(times_ns)})
+        times_ns = _newest(times_ns)
+        self._set(self._times_ns | {route.address: {digest: ns for (digest, _), ns in times_ns.items()}})
         if open_ns > self._newest_ns.get(route.address, open_ns):
             self.final_ns[route.address] = self._newest_ns[route.address]
+        return times_ns
 
     def repeats_in(self, output: OutputBatch, since_ns: int) -> set[int]:
         """Return the numbers of the results to omit, on an output that it `knows`.

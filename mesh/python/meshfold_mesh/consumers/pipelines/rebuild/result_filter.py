@@ -4,13 +4,14 @@ Readers count a gap in the sequence numbers as a loss, so the remaining results 
 under a temporary incarnation, so that a dropped parent never has the id of a published event.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import renumber_batch, runs_since
 
 __all__ = ("ResultFilter",)
@@ -42,6 +43,10 @@ class ResultFilter:
         self._tags = {route.address: route.tag for route in since_ns}
         #: by route tag: the first and the last number in the graph, and the first published number
         self._runs: dict[bytes, list[tuple[int, int, int]]] = {route.tag: [] for route in since_ns}
+
+    def include(self, addresses: Iterable[str]) -> None:
+        """Publish the results of these outputs whatever their time is."""
+        self._since_ns |= dict.fromkeys(addresses, ALL_TIMES)
 
     def apply(self, outputs: Sequence[OutputBatch], repeats: Sequence[set[int]]) -> list[OutputBatch]:
         """Return what is published of the outputs of one checkpoint, given the numbers to omit in each."""

@@ -45,6 +45,7 @@ class Rewind(msgspec.Struct, array_like=True):
     is_reset: bool = False
     #: The outputs that a silent rewind continues, with the time of the first result that it publishes.
     #: The previous version had not closed those windows, so their results would be lost.
+    #: It also has the inputs that no version has read, whose stateless results are published.
     continued: dict[str, int] = {}
     #: The addresses and producers for which results were waiting while they were offline. Their entries may
     #: all have expired, and the voters cannot name the producers of another site.

@@ -3,6 +3,7 @@
 Invariants:
 - An operator receives only state that was saved under its name, with the same stages and the same sources.
 - Any other stateful operator is rebuilt. For actors, `actor_changes.py` defines that.
+- So is one behind an edited `key_by` function, but it keeps its state if no replay can rebuild that.
 - An actor that had no state to lose may be replaced or removed.
 - A removed actor that would not be rebuilt keeps its state for a month, so a rollback loses nothing.
 """
@@ -13,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.operators.layers import Rewrite
 from meshfold_core.operators.state_changes import Increment, StateChanges
 from meshfold_core.record_codec import NEWEST_LEVEL, Codec, VersionedCodec
@@ -24,13 +26,14 @@ from meshfold_mesh.consumers.pipelines.analysis.actor_changes import (
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import is_stateless, rebuilt_from
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import ANNOUNCER
+from meshfold_mesh.consumers.pipelines.analysis.program_digest import key_digests
 from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
     rebuild_needs,
     source_digests,
     window_widths,
 )
 from meshfold_mesh.consumers.pipelines.task import LostState, TaskContext
-from meshfold_native import wall_ns
+from meshfold_native import format_level_of, wall_ns
 
 __all__ = ("SavedOperators", "is_widened", "saved_widths")
 
@@ -50,6 +53,8 @@ _DEFINITION: Final = "definition "
 _ACTOR_DEFINITION: Final = Codec("pipeline.actor_definition", ActorDefinition)
 #: The same for another operator: see `source_digests`.
 _SOURCES: Final = "sources "
+#: See `key_digests`. A checkpoint has them from the level of corrections on.
+_KEYS: Final = "keys "
 _WIDTHS: Final = "window widths"
 _WIDTHS_RECORD: Final = VersionedCodec("pipeline.window_widths", dict[str, int], since=4)
 #: Replaces the state that a replay has built for an actor which had none.
@@ -144,6 +149,9 @@ class SavedOperators:
                     _log.info("%s no longer has the operator %s", graph.name, name)
                     removed.append(name)
         self._program = _OPERATORS.encode(self._known)
+        is_optional = not self.dropped
+        self._keys = key_digests(graph, dependencies, stateful)
+        regrouped = self._drop_regrouped(saved, inputs, has_side_effects=has_side_effects)
         rebuilt = set(self.dropped)
         kept = [
             name
@@ -159,13 +167,26 @@ class SavedOperators:
         ]
         # A new operator may be a removed one with another name.
         replacing = [name for name in replayed if removed or (name in states and name not in self._empty)]
+        replacing = [name for name in replacing if is_optional or name not in regrouped]
         reasons = [self.dropped[name] for name in replacing if name in states]
         reasons += [f'the operator "{name}" has a saved state, and was replaced' for name in removed]
         old_inputs = [route for route in inputs if route not in context.new_inputs]
         needs = rebuild_needs(dependencies, old_inputs, replacing, has_side_effects=has_side_effects)
         widened = self._widened(saved, outputs)
         retimed = [address for address in changes.retimed_outputs(rebuilt, outputs) if address not in widened]
-        self.lost = LostState(kept, retimed, "; ".join(reasons[:REASONS_MAX]), needs) if replayed else None
+        change = "; ".join(reasons[:REASONS_MAX])
+        self.lost = LostState(kept, retimed, change, needs, is_optional) if replayed else None
+
+    def _drop_regrouped(
+        self, saved: Mapping[str, bytes], inputs: Sequence[Route[Any]], *, has_side_effects: bool
+    ) -> list[str]:
+        """Drop the operators in which only a `key_by` function was edited, and return their names."""
+        edited = {name for name, own in self._keys.items() if saved.get(_KEYS + name, own) != own}
+        names = sorted(edited - self.dropped.keys())
+        if rebuild_needs(self.dependencies, inputs, names, has_side_effects=has_side_effects).obstacle:
+            return []
+        self.dropped |= {name: f'the keys of the operator "{name}" have changed' for name in names}
+        return names
 
     def _widened(self, saved: Mapping[str, bytes], outputs: Sequence[Route[Any]]) -> set[str]:
         before = saved_widths(saved)
@@ -185,7 +206,8 @@ class SavedOperators:
     def unchanged(self, parts: Mapping[str, bytes | Increment]) -> dict[str, bytes]:
         """Return the parts of a whole state that a rebuild must leave as they are."""
         rebuilt = self.dependencies.operators.keys() - self._unchanged
-        replaced = {prefix + name for name in rebuilt for prefix in (_OPERATOR, _DEFINITION, _SOURCES)}
+        prefixes = _OPERATOR, _DEFINITION, _SOURCES, _KEYS
+        replaced = {prefix + name for name in rebuilt for prefix in prefixes}
         return {_OPERATOR + name: _NO_STATE for name in self._unchanged} | {
             part: data for part, data in parts.items() if isinstance(data, bytes) and part not in replaced
         }
@@ -206,4 +228,6 @@ class SavedOperators:
         parts = {_OPERATOR + name: data for name, data in states.items()}
         if self.changes.empty_actors:
             parts[_EMPTY] = _EMPTY_ACTORS.encode(self.changes.empty_actors)
+        if format_level_of(self._graph) >= CORRECTIONS_LEVEL:
+            parts |= {_KEYS + name: own for name, own in self._keys.items()}
         return {**self._absent, **parts, **self._definitions, _PROGRAM: self._program}

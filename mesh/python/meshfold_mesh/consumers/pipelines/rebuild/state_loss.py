@@ -7,10 +7,11 @@ from meshfold_mesh.consumers.salvage import STATE_LOSS, accepts_state_loss
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.protocol.gaps import rewind_command
 
-__all__ = ("require_no_loss",)
+__all__ = ("missing_input", "require_no_loss")
 
 
-async def _missing(context: RunContext, needs: RebuildNeeds, stored_ns: tuple[int, int]) -> str:
+async def missing_input(context: RunContext, needs: RebuildNeeds, stored_ns: tuple[int, int]) -> str:
+    """Return which input a rebuild would lack, or an empty string. See `require_no_loss`."""
     first_ns, last_ns = stored_ns
     for route, age_ns in needs.ages_ns.items():
         expired_ns = context.log.outboxes.expired_ns([route])
@@ -41,7 +42,7 @@ async def require_no_loss(
     :param node: the node that has the checkpoint, or an empty string with failover
     :raises WiringError: otherwise
     """
-    why = needs.obstacle or await _missing(context, needs, stored_ns)
+    why = needs.obstacle or await missing_input(context, needs, stored_ns)
     if why and not await accepts_state_loss(context, task):
         name = task.name.consumer
         raise WiringError(

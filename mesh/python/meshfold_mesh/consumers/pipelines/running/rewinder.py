@@ -83,14 +83,20 @@ class Rewinder:
         """Rebuild the state that is missing or does not fit. Call it before the first step."""
         state = self._state
         current = state.replay.rewind
-        if (lost := state.task.lost_state()) is not None and state.head.has_offset:
+        lost = state.task.lost_state()
+        if state.is_edited and state.head.has_offset and current is None:
+            rebuilt = state.rebuild.outputs_only_of(state.replay.unread_inputs)
+            rebuilt += () if lost is None else state.rebuild.lookbacks(lost.kept)
+            state.repairs.invalidate_open(state.head.stored_ns, rebuilt)
+        if lost is not None and state.head.has_offset:
             rewind = Rewind(self._passed, self._now_ns, kept=lost.kept if current is None else current.kept)
             if current is not None or self._can_rebuild(rewind):
                 rewind.continued = self._continued([*lost.retimed, *(current.continued if current else ())])
                 if state.replay.extended_offset is not None:
                     rewind.passed = state.replay.extended_offset
                     # No version has published the results of these inputs.
-                    for address in state.rebuild.outputs_only_of(state.replay.unread_inputs):
+                    unread = state.replay.unread_inputs
+                    for address in (*state.rebuild.outputs_only_of(unread), *(own.address for own in unread)):
                         rewind.continued.setdefault(address, ALL_TIMES)
                 state.clear("changed")
                 self._begin(rewind)
