@@ -660,6 +660,9 @@ class StageInfo:
     @property
     def gauges(self) -> dict[str, int]: ...
     @property
+    def received(self) -> int:
+        """the events that it has received, from routes and from the stage before it"""
+    @property
     def keeps_device(self) -> bool:
         """whether its results have the devices of their inputs"""
     @property

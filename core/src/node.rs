@@ -121,6 +121,8 @@ pub(crate) struct Stage {
     later: Option<Beat>,
     /// Watches the items that enter it, if it may drop those of which a later stage would learn the time.
     pub(crate) progress_tracker: Option<ProgressTracker>,
+    /// Number of items from routes and from the stage before it.
+    pub(crate) received: u64,
 }
 
 /// Where progress goes at a stage.
@@ -217,6 +219,8 @@ pub struct StageDescription {
     pub kind: String,
     /// The configuration as JSON.
     pub with: String,
+    /// Number of items from routes and from the stage before it.
+    pub received: u64,
     /// Current metrics.
     pub gauges: Vec<(&'static str, u64)>,
     /// What it says about itself.
@@ -454,6 +458,7 @@ impl Stage {
             repaired: Repaired::Off,
             later: None,
             progress_tracker: None,
+            received: 0,
         })
     }
 

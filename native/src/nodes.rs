@@ -107,6 +107,7 @@ fn describe(py: Python<'_>, graph: &GraphBase, node: Description) -> PyResult<Op
                 .unwrap_or_else(|_| PyDict::new(py))
                 .unbind(),
             gauges: gauges.unbind(),
+            received: stage.received,
             keeps_device: stage.traits.keeps_device(),
             traits: Py::new(py, StageTraits::from(&stage.traits))?,
         });

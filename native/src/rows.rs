@@ -92,6 +92,8 @@ row! {
         kind: String,
         config: Py<PyDict>,
         gauges: Py<PyDict>,
+        /// the events that it has received, from routes and from the stage before it
+        received: u64,
         /// whether its results have the devices of their inputs
         keeps_device: bool,
         traits: Py<StageTraits>,

@@ -12,6 +12,7 @@ pub(super) fn admitted(
     mut batches: Vec<Batch>,
     out: &Out,
 ) -> Vec<Batch> {
+    stage.received += batches.iter().map(Batch::len).sum::<usize>() as u64;
     let has_gaps = |batch: &Batch| match batch {
         Batch::Chunk(chunk) => stage.gap_behind(&chunk.common).is_some(),
         Batch::Items(items) => items

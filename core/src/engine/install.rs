@@ -236,6 +236,7 @@ impl Engine {
         let stage = |stage: &Stage| StageDescription {
             kind: stage.kind.clone(),
             with: stage.with.to_string(),
+            received: stage.received,
             gauges: stage.gauges(),
             traits: stage.traits.clone(),
         };

@@ -81,7 +81,8 @@ struct SavedNode {
     id: u32,
     emitted: u64,
     dropped: [u64; DROP_REASONS.len()],
-    stages: Vec<Vec<u8>>,
+    /// For each stage: the items that it has received, and its state.
+    stages: Vec<(u64, Vec<u8>)>,
 }
 
 impl Supervision {
@@ -215,8 +216,9 @@ impl Engine {
     pub fn savepoint(&mut self, results: usize) -> Result<(), BuildError> {
         let mut nodes = Vec::with_capacity(self.nodes.len());
         for (id, node) in &mut self.nodes {
-            let mut stages = vec![Vec::new(); node.stages.len()];
-            for (place, own) in stages.iter_mut().enumerate() {
+            let counted = node.stages.iter().map(|stage| (stage.received, Vec::new()));
+            let mut stages: Vec<_> = counted.collect();
+            for (place, (_, own)) in stages.iter_mut().enumerate() {
                 if let Some((operator, gaps)) = node.operator_with_gaps(place) {
                     gaps.savepoint();
                     *own = operator.savepoint()?;
@@ -317,7 +319,8 @@ impl Engine {
         let stages = node.stages.iter_mut();
         (stages.filter_map(|stage| stage.progress_tracker.as_mut()))
             .for_each(ProgressTracker::forget);
-        for (place, own) in saved.stages.iter().enumerate() {
+        for (place, (received, own)) in saved.stages.iter().enumerate() {
+            node.stages[place].received = *received;
             if let Some((operator, gaps)) = node.operator_with_gaps(place) {
                 gaps.roll_back();
                 operator.roll_back(own)?;

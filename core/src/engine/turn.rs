@@ -460,6 +460,7 @@ impl Engine {
         };
         let node = self.nodes.get_mut(&id)?;
         while let Some(at) = node.stages.get_mut(stage) {
+            at.received += u64::from(!matches!(port, RESUME | FEEDBACK));
             if !at.admits(&mut item, &self.out) {
                 return None;
             }

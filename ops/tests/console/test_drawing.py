@@ -1,4 +1,6 @@
-"""The boxes of a graph have the counts that follow from those of the engine, and no others."""
+"""The boxes of a graph have a count between any two stages."""
+
+from typing import Any
 
 import pytest
 from msgspec import structs
@@ -33,20 +35,36 @@ def lines_of(drawing: Drawing) -> set[str]:
     return {f"{boxes[line.source].title} > {boxes[line.target].title}" for line in drawing.lines.values()}
 
 
-def test_a_count_between_two_stages_that_select_events_is_unknown() -> None:
+@pytest.mark.parametrize("size", [1, 5], ids=["single", "together"])
+@pytest.mark.parametrize("test", [mf.value > 0, lambda value: value > 0], ids=["expression", "function"])
+def test_the_events_between_a_filter_and_a_window_are_counted(size: int, test: Any) -> None:
     with mf.Graph() as graph:
-        positive = graph.pipe(raw).map(mf.value * 2).filter(mf.value > 0)
+        positive = graph.pipe(raw).map(mf.value * 2).filter(test)
         positive.tumbling_window("1s", aggregate=mf.sum_(), late=late).map(mf.value + 1).into(sums)
-        graph.publish_many(raw, [1.0, -1.0, 1.0, 1.0, 1.0], times=[at * SECOND for at in (1, 1, 2, 5, 1)])
+        values, times = [1.0, -1.0, 1.0, 1.0, 1.0], [at * SECOND for at in (1, 1, 2, 5, 1)]
+        for at in range(0, len(values), size):
+            graph.publish_many(raw, values[at : at + size], times=times[at : at + size])
         drawing = drawing_of(graph)
     assert counts_of(drawing) == [
         ("map", 5, 5, {}),
-        ("filter", 5, None, {}),
-        ("window", None, 2, {"late": 1}),
+        ("filter", 5, 4, {}),
+        ("window", 4, 2, {"late": 1}),
         ("map", 2, 2, {}),
     ]
     assert {"raw > map", "window > late", "map > sums"} < lines_of(drawing)
     assert drawing.watermark_ms == 4999
+
+
+def test_a_node_that_does_not_count_between_stages_has_only_the_ends() -> None:
+    with mf.Graph() as graph:
+        graph.pipe(raw).filter(mf.value > 0).scan(mf.sum_()).into(sums)
+        graph.publish_many(raw, [1.0, -1.0])
+        rows = rows_of(graph)
+    for stage in (stage for row in rows if isinstance(row, OperatorRow) for stage in row.stages):
+        del stage["received"]
+    drawing = Drawing()
+    drawing.add_graph(rows, is_task=False)
+    assert counts_of(drawing) == [("filter", 2, None, {}), ("scan", None, 1, {})]
 
 
 def test_a_table_enters_at_its_join() -> None:
@@ -66,7 +84,7 @@ def test_a_failure_is_not_counted_as_passed() -> None:
         graph.pipe(raw).map(lambda value: 1 / value).map(mf.value + 1).into(sums)
         graph.publish_many(raw, [1.0, 0.0])
         drawing = drawing_of(graph)
-    assert counts_of(drawing) == [("map", 2, None, {}), ("map", None, 1, {"failed (any stage)": 1})]
+    assert counts_of(drawing) == [("map", 2, 1, {}), ("map", 1, 1, {"failed (any stage)": 1})]
 
 
 def test_an_invalid_stage_from_a_node_is_an_error() -> None:

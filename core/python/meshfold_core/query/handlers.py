@@ -194,6 +194,7 @@ def _operator_row(info: Any) -> say.OperatorRow:
                 "kind": stage.kind,
                 "with": stage.config,
                 "gauges": stage.gauges,
+                "received": stage.received,
                 "inputs": [entry.route.text for entry in info.inputs if entry.stage == place],
                 "outputs": [side.route.text for side in info.sides if side.stage == place],
             }

@@ -1,8 +1,4 @@
-"""Turns what a node runs into boxes and lines, in the same way for pipelines, networks and gateway files.
-
-The engine counts the events that enter and leave an operator, but not those between its stages. These follow
-only where the stages in between emit one event for each that they receive, and are unknown otherwise.
-"""
+"""Turns what a node runs into boxes and lines, in the same way for pipelines, networks and gateway files."""
 
 import re
 from collections import Counter
@@ -27,8 +23,6 @@ _STATE: Final = {
     **dict.fromkeys(("items", "left", "right", "versions", "held", "depth", "ids", "collected"), "value"),
     "timers": "timer",
 }
-#: The steps that emit one event for each that they receive, and never drop one.
-_ONE_TO_ONE: Final = frozenset(("map", "key", "with_time"))
 #: The stages that only prepare the input or the result of their neighbour.
 _AUXILIARY: Final = ("with_key", "carry")
 _UNITS: Final = {"h": 3600 * 10**9, "min": 60 * 10**9, "s": 10**9, "ms": 10**6, "ns": 1}
@@ -84,6 +78,8 @@ class _Stage(msgspec.Struct):
     gauges: dict[str, int]
     inputs: list[str] = []
     outputs: list[str] = []
+    #: a node of 0.5 does not count that
+    received: int | None = None
 
     @property
     def steps(self) -> list[tuple[str, str]]:
@@ -91,10 +87,6 @@ class _Stage(msgspec.Struct):
         functions = msgspec.convert(self.config.get("functions", []), list[str])
         steps = [function.partition(" ")[::2] for function in functions]
         return [(way, name.rpartition(".")[2]) for way, name in steps] or [(self.kind, "")]
-
-    @property
-    def is_one_to_one(self) -> bool:
-        return all(way in _ONE_TO_ONE for way, _ in self.steps)
 
     def box(self, group: str) -> Box:
         title = ", ".join(_TITLES.get(way, way) for way, _ in self.steps)
@@ -247,17 +239,8 @@ class _Graph:
         self._waiting |= {edge.route: edge.pending for edge in edges}
 
     def _draw_stages(self, operator: OperatorRow) -> None:
-        stages = _shown_stages(operator)
-        boxes = [stage.box(operator.name) for stage in stages]
-        entering = [
-            sum(
-                edge.offered + edge.replayed
-                for route in stage.inputs
-                if (edge := self._take_edge(operator, route))
-            )
-            for stage in stages
-        ]
-        self._count(operator, stages, boxes, entering)
+        shown = self._counted_stages(operator)
+        stages, boxes = [stage for stage, _ in shown], [box for _, box in shown]
         # The engine counts the remaining drops for the whole operator.
         remaining = Counter(operator.dropped) - sum((box.dropped for box in boxes), Counter[str]())
         remaining += Counter(failed=0 if self._is_task else operator.failed)
@@ -274,40 +257,32 @@ class _Graph:
                 self._drawing.connect(name, self._box_of(route))
             previous = name
 
-    def _count(
-        self, operator: OperatorRow, stages: Sequence[_Stage], boxes: Sequence[Box], entering: Sequence[int]
-    ) -> None:
-        """Set the counts of events in and out that follow from those of the operator.
-
-        :param entering: for each stage, the events that it has received from routes
-        """
-        passed: int | None = 0
-        for stage, box, own in zip(stages, boxes, entering, strict=True):
-            box.received = _total(passed, own)
-            is_exact = stage.is_one_to_one and (self._is_task or not operator.failed)
-            passed = box.emitted = box.received if is_exact else None
-        passed = operator.emitted
+    def _counted_stages(self, operator: OperatorRow) -> list[tuple[_Stage, Box]]:
+        """Return the stages of an operator without the auxiliary ones. There is at least one."""
+        stages = msgspec.convert(operator.stages, list[_Stage])
+        if all(stage.kind in _AUXILIARY for stage in stages):
+            stages = [_Stage("copy", {}, {}, operator.inputs)]
+        shown: list[tuple[_Stage, Box]] = []
+        inputs: list[str] = []
+        received: int | None = 0
+        for before, stage in zip((None, *stages), stages, strict=False):
+            edges = [edge for route in stage.inputs if (edge := self._take_edge(operator, route))]
+            entering = sum(edge.offered + edge.replayed for edge in edges)
+            if before is not None and before.kind not in _AUXILIARY:
+                passed = None if stage.received is None else max(0, stage.received - entering)
+                received = shown[-1][1].emitted = passed
+            inputs += stage.inputs
+            received = _total(received, entering)
+            if stage.kind not in _AUXILIARY:
+                box = msgspec.structs.replace(stage.box(operator.name), received=received)
+                shown.append((msgspec.structs.replace(stage, inputs=inputs), box))
+                inputs = []
+        shown[-1][1].emitted = operator.emitted
         if any(stage.outputs for stage in stages):
             # That count includes the side outputs.
             writers = sum(link.target == f"route:{operator.sink}" for link in self._links)
-            passed = self._published.get(operator.sink or "") if writers == 1 else None
-        for stage, box in zip(reversed(stages), reversed(boxes), strict=True):
-            box.emitted = passed
-            if box.received is not None or not stage.is_one_to_one or stage.inputs or operator.failed:
-                break
-            box.received = passed
-
-
-def _shown_stages(operator: OperatorRow) -> list[_Stage]:
-    """Return the stages of an operator without the auxiliary ones. There is at least one."""
-    shown: list[_Stage] = []
-    inputs: list[str] = []
-    for stage in msgspec.convert(operator.stages, list[_Stage]):
-        inputs += stage.inputs
-        if stage.kind not in _AUXILIARY:
-            shown.append(msgspec.structs.replace(stage, inputs=inputs))
-            inputs = []
-    return shown or [_Stage("copy", {}, {}, operator.inputs)]
+            shown[-1][1].emitted = self._published.get(operator.sink or "") if writers == 1 else None
+        return shown
 
 
 def _connector(kind: Literal["source", "sink"], name: str, use: str, row: ConnectorRow | None) -> Box:
