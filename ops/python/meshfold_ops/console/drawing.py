@@ -240,7 +240,8 @@ class _Graph:
 
     def _draw_stages(self, operator: OperatorRow) -> None:
         shown = self._counted_stages(operator)
-        stages, boxes = [stage for stage, _ in shown], [box for _, box in shown]
+        stages = [stage for stage, _ in shown]
+        boxes = [box for _, box in shown]
         # The engine counts the remaining drops for the whole operator.
         remaining = Counter(operator.dropped) - sum((box.dropped for box in boxes), Counter[str]())
         remaining += Counter(failed=0 if self._is_task else operator.failed)

@@ -41,7 +41,7 @@ def key_digests(graph: Graph, wiring: Dependencies, names: Iterable[str]) -> dic
         and (functions := [function for run in note.functions for way, function in run if way in _KEYS])
     }
     leading = {name: own.keys() & {name, *wiring.before([name]).operators} for name in names}
-    return {name: digest(sorted(own[other] for other in found)) for name, found in leading.items() if found}
+    return {name: digest(sorted(own[other] for other in keyed)) for name, keyed in leading.items() if keyed}
 
 
 def program_digest(graph: Graph, wiring: Dependencies, outputs: Sequence[Route[Any]]) -> bytes:
