@@ -5,6 +5,7 @@ import pytest
 import meshfold as mf
 from meshfold.core.errors import GrantDenied
 from meshfold.testing import SimulatedMesh
+from meshfold_core.history.gap import time_text
 from meshfold_core.ports.connectors import Readings, Setup
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.node_queries import EXCEPTIONS
@@ -88,3 +89,19 @@ async def test_connectors_are_shown_without_their_secrets_and_observers_with_the
     assert (source["source"], source["text"]) == ("the source till", "ConnectionError: no session")
     assert "login with REDACTED refused" in source["traceback"] and "hunter2" not in source["traceback"]
     assert "ratio" in observer["source"] and observer["text"].startswith("ZeroDivisionError")
+
+
+async def test_the_exception_of_a_pipeline_is_listed_once(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    shop, billing = [await mesh.start(name) for name in ("shop", "billing")]
+    mesh.allow_failures("invalid literal")
+    counts = mf.route("billing/sales/counts", int, retention="1d")
+    billing.pipe(ORDERS).map(int).into(counts, name="bill")
+
+    await shop.publish(ORDERS, "many", until="broker")
+    await mesh.advance(30)
+
+    (row,) = (await mesh.command("status --exceptions --node billing --json")).json["nodes"]["billing"]
+    assert row["source"] == "bill in bill/main" and "invalid literal" in row["traceback"]
+    (gap,) = (await billing.history(counts)).gaps
+    assert f"counts at {time_text(gap.since)} may be missing" in str(gap)

@@ -92,6 +92,9 @@ class Gap:
     def __str__(self) -> str:
         since = "" if self.since is None else f" from {time_text(self.since)}"
         until = "" if self.until is None else f" up to {time_text(self.until)}"
+        if self.since is not None and self.since == self.until:
+            since = f" at {time_text(self.since)}"
+            until = ""
         if self.reason not in _WHY:
             parts = {"device": self.device, "key": self.key, "producer": self.producer}
             whose = ", ".join(f"{name} {part!r}" for name, part in parts.items() if part is not None)

@@ -221,14 +221,15 @@ class NodeQueries:
             )
             for noted in self._diagnostics.exceptions.newest_first()
         ]
-        # A graph also counts the failures of handlers, with their source in the text.
+        # A graph also counts the failures of handlers, with their source in the text, and those of its task.
         sources = tuple(f"{row.source}: " for row in rows)
+        of_tasks = {row.source.rpartition("/")[0] for row in rows}
         for graph in self._consumer_runtime.graphs():
             newest = dict(graph.failures()[1])
             rows += (
                 ExceptionRow(clipped(name or "its graph"), clipped(text))
                 for name, text in newest.items()
-                if not text.startswith(sources)
+                if not text.startswith(sources) and f"{name} in {graph.name}" not in of_tasks
             )
         return RecentExceptions(rows[:EXCEPTION_ROWS_MAX])
 

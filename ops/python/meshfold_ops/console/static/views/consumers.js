@@ -9,7 +9,8 @@ import { Stages } from "../stages.js";
 
 const TONES = { running: "good", rewinding: "provisional", retrying: "warn", stopped: "bad", unreachable: "bad" };
 export const taskState = ({ state }) => badge(state, TONES[state]);
-export const lagOf = ({ lag }) => (lag === null ? "unknown" : count(lag));
+/** The lag of an unreachable task counts from its last report, after which it may have continued. */
+export const lagOf = ({ lag, state }) => (lag === null ? "unknown" : `${state === "unreachable" && lag > 0 ? "at most " : ""}${count(lag)}`);
 /** The voters know the dead letters of a task that does not respond only as of its last checkpoint. */
 export const deadOf = ({ state }, shown) => (state === "unreachable" ? stale(shown, "its node does not respond") : shown);
 export const hostsOf = ({ tasks }) => [...new Set(tasks.map((task) => task.node))];
