@@ -125,7 +125,9 @@ mod meshfold_native {
         set_repaired_outputs, take_batch_failures, take_invalid,
     };
     #[pymodule_export]
-    use crate::reports::{Gap, Report, event_gap, has_stopped, replayed_since, report_gaps};
+    use crate::reports::{
+        Gap, Report, event_gap, gap_sources, has_stopped, replayed_since, report_gaps,
+    };
     #[pymodule_export]
     use crate::stamps::order_batch_times;
     #[pymodule_export]

@@ -5,6 +5,8 @@
     reason = "extracted from Python objects"
 )]
 
+use std::collections::BTreeMap;
+
 use meshfold_core::event::Tag;
 use meshfold_core::gap::{self, AT_WATERMARK, Cause, OPEN, Scope, TIMES};
 use meshfold_core::origin::{ANY_SOURCE, Origin};
@@ -311,6 +313,18 @@ pub(crate) fn report_gaps(
         Some(Gap(gap))
     });
     Ok(gaps.collect())
+}
+
+/// Return the source of each gap in a report, by the id that `report_gaps` gives it.
+#[pyfunction]
+pub(crate) fn gap_sources(py: Python<'_>, data: &[u8]) -> PyResult<BTreeMap<u64, u64>> {
+    let all = progress::Report::decode(data, (Tag::default(), Tag::default()), None);
+    let all = all.ok_or_else(|| invalid(py))?.into_iter();
+    let sources = all.filter_map(|progress| match progress.news {
+        News::Gap(gap) => Some((gap.id ^ progress.origin.source, progress.origin.source)),
+        _ => None,
+    });
+    Ok(sources.collect())
 }
 
 /// Return the time of `Report.replayed` in a report. None if it has none, or is malformed.

@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::invalid::LateSignal;
 use super::traits::{Keeps, Traits, Updates, Values};
 use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, WAIT_MAX, Watermarks};
-use super::{BuildError, Item, Operator, Out, ROUTE_WRITERS, Table, load, save};
+use super::{BuildError, Item, Lead, Operator, Out, ROUTE_WRITERS, Table, load, save};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
 use crate::gap::{Cause, Gap, Scope};
@@ -62,6 +63,7 @@ pub struct Announcer {
     reported_wait: i64,
     /// Whether the next report needs `News::WaitsLess`.
     waits_less: bool,
+    signal: LateSignal,
     /// The time from which results are published from a state that this graph rebuilds. The earlier ones are kept, so the
     /// gaps of the rebuild do not apply to them. None if those gaps apply to no result.
     pub rebuilt_since: Option<i64>,
@@ -83,6 +85,7 @@ pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
         has_reported: false,
         reported_wait: WAIT_MAX,
         waits_less: false,
+        signal: LateSignal::default(),
         rebuilt_since: None,
     }))
 }
@@ -178,6 +181,12 @@ impl Announcer {
             .gaps(..)
             .filter(|(_, gap)| takes_all || gap.is_open());
         changed.extend(known.map(|(writer, gap)| ((writer, gap.id), gap.clone())));
+        // A repair may fill the gap of a tainted value, so no later run may report it again.
+        for ((writer, _), gap) in changed.iter().filter(|_| self.signal.has_repairs()) {
+            if gap.cause == Cause::Tainted && !gap.is_open() {
+                self.watermarks.forget_gap(*writer, gap);
+            }
+        }
         let all = changed
             .into_iter()
             .map(|((writer, _), gap)| (writer.origin(0), News::Gap(gap)));
@@ -288,6 +297,10 @@ impl Operator for Announcer {
             updates: Updates::Choose,
             ..Traits::on_event_time(Keeps::Progress, Values::Other)
         }
+    }
+
+    fn lead(&mut self, lead: Lead) {
+        self.signal = lead.signal;
     }
 
     fn beat_of(&self, _port: usize) -> Option<Beat> {

@@ -349,6 +349,11 @@ impl<S: Clone> Keyed<S> {
         self.lost.has(key)
     }
 
+    /// Whether `has_lost` holds for any key.
+    pub(super) fn has_losses(&self) -> bool {
+        !self.lost.known.is_empty()
+    }
+
     /// Remove a key that needs no state.
     pub(super) fn remove(&mut self, key: &Key) {
         if self.take(key).is_some_and(|entry| entry.mark != 0) {

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::compute::Keys;
-use super::gaps::Source;
+use super::gaps::{Source, may_have_keys_of};
 use super::invalid::LateSignal;
 use super::join::{SIDES, combine};
 use super::keyed::{Key, keys_default};
@@ -428,10 +428,24 @@ impl Operator for Lookup {
             scope: gap.scope.clone(),
             ..known.clone()
         });
-        // It taints the results up to the next version of any key.
-        if let Some((since, _)) = gap.changes(known.as_ref()).first() {
-            let times = (*since, self.table.used_until());
-            (self.signal).invalidate(gap.cause, Scope::All, times, gap.root, out);
+        let Some(&(since, _)) = gap.changes(known.as_ref()).first() else {
+            return;
+        };
+        let is_source = |own| writer.range().contains(&own) || may_have_keys_of(gap, writer, own);
+        let (is_keyed, by_own_key) = (self.settings.keyed, self.by.is_empty());
+        let uses = match &gap.scope {
+            Scope::Writer if is_keyed => {
+                let is_own = |row: &Item| row.origin.writers().any(is_source);
+                self.table.uses_where(is_own, by_own_key)
+            }
+            Scope::Device(_) if is_keyed && by_own_key => {
+                vec![(gap.scope.clone(), self.table.used_until())]
+            }
+            _ => vec![(Scope::All, self.table.used_until())],
+        };
+        // It taints the results up to the next version of their key.
+        for (scope, until) in uses {
+            (self.signal).invalidate(gap.cause, scope, (since, until), gap.root, out);
         }
     }
 

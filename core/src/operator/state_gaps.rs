@@ -7,7 +7,7 @@ use super::gaps::{Gaps, Source};
 use super::keyed::Keyed;
 use super::{Record, Table};
 use crate::gap::{AT_NEXT_EVENT, Cause, Gap};
-use crate::origin::{SHARED, WriterId};
+use crate::origin::{DERIVED, ORDERED, SHARED, WriterId};
 use crate::registry::STATE_PARTIAL;
 
 /// Beyond so many tainted keys, the oldest is forgotten. Its next item is then tainted again.
@@ -47,6 +47,8 @@ impl StateGaps {
     }
 
     /// Taint an item that is in a gap of its key, or the first after one. Returns whether it is the latter.
+    ///
+    /// The state already lacks a late event. So an item that comes after its gap counts as the latter even if it is older.
     #[inline]
     pub(super) fn check(&mut self, item: &mut Record) -> bool {
         !self.gaps.is_empty() && self.check_key(item, &[])
@@ -66,7 +68,14 @@ impl StateGaps {
         } else {
             item.time
         };
-        let new = self.not_passed(source, item.time.saturating_sub(self.expire), last);
+        let may_go_back = !item.origin.has(DERIVED | ORDERED);
+        let mut is_older = false;
+        let new = self.not_passed(source, item.time.saturating_sub(self.expire), i64::MAX);
+        let new = new.filter(|(_, gap)| {
+            let is_past = may_go_back && matches!(gap.cause, Cause::Late | Cause::LateVersion);
+            is_older |= is_past && last < gap.since;
+            is_past || gap.since <= last
+        });
         let new = new.map(|(number, gap)| match gap.until {
             AT_NEXT_EVENT => (*number, gap.since),
             until => (*number, until),
@@ -78,7 +87,7 @@ impl StateGaps {
         if item.time > until {
             self.tainted.touch(&item.key).state = newest;
         }
-        item.time > until
+        is_older || item.time > until
     }
 
     /// Iterate over the gaps of a key between two times that no item of it has passed, with their numbers.

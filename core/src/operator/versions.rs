@@ -216,6 +216,33 @@ impl Versions {
         all.map(|it| it.until).max().unwrap_or(i64::MIN)
     }
 
+    /// Return the keys and the last times of the items that have found no row, or one that has had such a version.
+    pub(super) fn uses_where(
+        &self,
+        which: impl Fn(&Item) -> bool,
+        by_own_key: bool,
+    ) -> Vec<(Scope, i64)> {
+        let rows = self.rows.iter().map(|(_, entry)| &entry.state);
+        let rows = rows.filter(|row| {
+            let all = (row.number, i64::MIN)..=(row.number, i64::MAX);
+            row.floor > i64::MIN
+                || which(&row.item)
+                || self.earlier.range(all).any(|(_, item)| which(item))
+        });
+        let found = rows.filter_map(|row| row.lookups.as_ref());
+        let found = found.map(|it| (it.scope.clone(), it.until));
+        // An item is also recorded under each wider key, together with others.
+        let missed = self.missed.iter().map(|(key, it)| match &it.state.scope {
+            Scope::Device(_) | Scope::All if by_own_key => {
+                (Scope::Key(key.clone()), it.state.until)
+            }
+            scope => (scope.clone(), it.state.until),
+        });
+        let evicted = (self.rows.has_losses() || self.missed.has_losses())
+            .then(|| (Scope::All, self.used_until()));
+        found.chain(missed).chain(evicted).collect()
+    }
+
     /// Return the version that has the id and the time of an item.
     ///
     /// * `key`: that of its row, if that is known

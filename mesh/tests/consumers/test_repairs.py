@@ -361,3 +361,138 @@ async def test_a_mark_leaves_a_whole_chain_when_its_cause_is_gone(simulated_mesh
 
     assert await shop.rows(office, ROLLUPS) == {0: 37}
     assert not (await office.history(totals)).gaps
+
+
+async def test_the_gap_of_a_repaired_value_ends_in_all_partitions_and_stays_ended(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop = Shop(simulated_mesh)
+    simulated_mesh.allow_failures("KeyError")
+    totals = mf.route("shared/shop/totals", int, retention="30d")
+    rates = {10: 1}
+
+    def declare(node: mf.Node) -> None:
+        converted = node.pipe(FLEET).map(lambda cents: cents * rates[cents])
+        minutes = converted.tumbling_window("1m", aggregate=mf.sum_())
+        minutes.filter(lambda cents: cents > 15).into(MINUTES, name="sums")
+        node.pipe(MINUTES).tumbling_window("2m", aggregate=mf.sum_()).into(
+            totals, name="totals", partitions=2
+        )
+
+    north, office = await simulated_mesh.start("north", ("office", app_of(declare)))
+    await shop.sell(north, (20, 10), (30, 7), (130, 10), (190, 10), (250, 10), route=FLEET.of("north"))
+    assert "tainted" in {gap.reason for gap in (await office.history(totals)).gaps}
+
+    rates[7] = 1
+    await simulated_mesh.command("consumer redrive sums")
+    await simulated_mesh.advance(15)
+    office = await simulated_mesh.restart(office)
+    await shop.sell(north, (370, 10), route=FLEET.of("north"))
+
+    assert await shop.rows(office, totals) == {0: 17}
+    assert not (await office.history(MINUTES)).gaps
+    assert not (await office.history(totals)).gaps
+
+
+def running_totals(route=SALES, into=ROLLUPS, name="totals") -> App:
+    return app_of(lambda node: node.pipe(route).scan(mf.sum_()).into(into, name=name))
+
+
+async def totals_of(node: mf.Node, route=ROLLUPS) -> list[tuple[int, bool]]:
+    """Return the values in the order of their times, and whether each is tainted."""
+    events = sorted(await node.history(route), key=lambda event: event.time)
+    return [(event.value, "STATE_PARTIAL" in event.taints) for event in events]
+
+
+async def test_a_row_that_a_repair_adds_taints_the_totals_of_a_scan(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    replayed = mf.route("audit/shop/rollups", int, retention="30d")
+    till, books, _ = await simulated_mesh.start(
+        "till", ("books", summing()), ("office", running_totals(MINUTES))
+    )
+    await shop.sell(till, (20, 100), (130, 7), (190, 1))
+
+    await shop.sell(till, (70, 5))
+    await simulated_mesh.start(("audit", running_totals(MINUTES, replayed, "audit")))
+    await simulated_mesh.advance(10)
+    await shop.sell(till, (250, 1))
+
+    expected = [(100, False), (112, True), (107, True), (113, True)]
+    assert await totals_of(books) == await totals_of(books, replayed) == expected
+
+
+async def test_no_row_overtakes_one_that_waits_for_its_repair(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        node.pipe(SALES).tumbling_window("1m", aggregate=mf.sum_(), grace="2m").into(MINUTES, name="sums")
+
+    till, books, _ = await simulated_mesh.start(
+        "till", ("books", app_of(declare)), ("office", running_totals(MINUTES))
+    )
+    first, _ = await shop.sell(till, (20, 10), (70, 1))
+    await till.replace(SALES, first.id, 20)
+    await simulated_mesh.advance(5)
+
+    await shop.sell(till, (400, 5))
+
+    assert await shop.rows(books) == {0: 20, 60: 1}
+    assert await totals_of(books) == [(20, False), (21, False)]
+
+
+async def test_a_withdrawal_taints_the_older_totals_that_a_scan_has_computed_after_the_reading(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop = Shop(simulated_mesh)
+    till, books = await simulated_mesh.start("till", ("office", running_totals()))
+    *_, wrong, _ = await shop.sell(till, (15, 1), (10, 1), (40, 100), (30, 1))
+
+    await till.withdraw(SALES, wrong.id)
+    await simulated_mesh.advance(10)
+    await shop.sell(till, (20, 1))
+
+    assert await totals_of(books) == [(2, False), (1, False), (104, True), (103, True), (102, True)]
+
+
+async def test_a_withdrawal_taints_the_totals_that_wait_in_a_lookup(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        counts = node.pipe(SALES).scan(mf.sum_())
+        costs = counts.lookup_join(PRICES, lambda count, price: count * price, missing="wait", wait="1d")
+        costs.into(ROLLUPS, name="costs")
+
+    till, market, books = await simulated_mesh.start("till", "market", ("office", app_of(declare)))
+    _, wrong, _ = await shop.sell(till, (10, 1), (20, 100), (30, 1))
+    await till.withdraw(SALES, wrong.id)
+    await simulated_mesh.advance(30)
+
+    await shop.sell(market, (0, 2), route=PRICES)
+
+    assert await totals_of(books) == [(2, False), (202, True), (204, True)]
+    assert len(await books.history(ROLLUPS, replaced=True)) == 3
+
+
+async def test_a_repair_applies_a_clock_step_only_to_the_keys_of_its_node(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    sales = mf.route("shared/shop/sales", int, retention="30d")
+    north, south, books = await simulated_mesh.start("north", "south", ("books", summing(sales, "10s")))
+
+    async def sell() -> mf.Event:
+        await north.publish(sales, 1, key="tea")
+        event = await south.publish(sales, 1, key="coffee")
+        await simulated_mesh.advance(20)
+        return event
+
+    wrong = await sell()
+    simulated_mesh.set_clock(north, -100)
+    await sell()
+    await south.replace(sales, wrong.id, 5)
+    await sell()
+
+    rows = [
+        (event.key, event.value, "STATE_PARTIAL" in event.taints) for event in await books.history(MINUTES)
+    ]
+    assert ("tea", 1, True) in rows
+    assert {row[1:] for row in rows if row[0] == "coffee"} == {(5, False), (1, False)}

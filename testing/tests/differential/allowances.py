@@ -6,7 +6,7 @@ are seconds since the start of the plan.
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import StrEnum
-from itertools import combinations, takewhile
+from itertools import takewhile
 from math import inf
 from typing import Final, Literal, NamedTuple
 
@@ -23,8 +23,8 @@ from testing.tests.differential.losses import (
 )
 from testing.tests.differential.oracle import Row, Stage, results
 from testing.tests.differential.outputs import BILLS_COPY, REPLAY, Output
-from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS, is_repaired, is_unsorted
-from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Correction, Fault, Plan, Reading
+from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS
+from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Fault, Plan
 
 _EVERYWHERE: Final = Span(None, -inf, inf)
 
@@ -163,35 +163,6 @@ def _with_repairs(output: Output) -> list[Span]:
     return [_EVERYWHERE] * bool(_repaired(output))
 
 
-def _out_of_reach(output: Output) -> list[Span]:
-    steps = output.plan.steps
-    goes_back = any(isinstance(step, Reading) and step.cause in ("late", "backfill") for step in steps)
-    is_exposed = goes_back or any(stage.kind == "lookup" for stage in output.stages[1:])
-    corrected = {step.reading.device for step in steps if isinstance(step, Correction) and is_exposed}
-    return [span for span in _unrepaired(output) if corrected and span.device in (None, *corrected)]
-
-
-def _of_other_writers(output: Output) -> list[Span]:
-    is_exposed = output.plan.layout == "own keys" and output.plan.loss == "step clock"
-    return _late(output) if is_exposed else []
-
-
-def _in_order_of_repairs(output: Output) -> list[Span]:
-    consumers = output.plan.consumers[: len(output.chain)]
-    is_exposed = any(
-        is_repaired(first.stages) and not first.is_handler and is_unsorted(stage)
-        for first, second in combinations(consumers, 2)
-        for stage in second.stages
-    )
-    return _repaired(output) if is_exposed and not output.plan.edit else []
-
-
-def _stale_gaps(output: Output) -> list[Span]:
-    is_filled = output.plan.loss == "overstay" or output.plan.is_redriven
-    is_exposed = any(stage.kind in ("filter", "key_by") for stage in output.stages[1:])
-    return _behind_gaps(output) if is_filled and is_exposed else []
-
-
 def _late_and_lost(output: Output) -> list[Span]:
     is_lost = output.plan.loss in ("lose", "restore")
     return [
@@ -294,30 +265,6 @@ ALLOWANCES: Final = (
     Allowance("limit", "a repair marks its results", (Flaw.RECOMPUTED,), _with_repairs),
     Allowance(
         "limit", "a repair does not replace a tainted value whose input is lost", _MARKED, _late_and_lost
-    ),
-    Allowance(
-        "bug",
-        "a stage that does not sort takes the results of a repair upstream after later ones, without a taint",
-        _UNMARKED,
-        _in_order_of_repairs,
-    ),
-    Allowance(
-        "bug",
-        "the gap by which a filter or a new key passes on a taint stays when the tainted result is repaired",
-        (Flaw.GAP, Flaw.TAINTED),
-        _stale_gaps,
-    ),
-    Allowance(
-        "bug",
-        "on a route without devices, a repair applies the gap of one writer to the keys of all",
-        (Flaw.TAINTED,),
-        _of_other_writers,
-    ),
-    Allowance(
-        "bug",
-        "behind unbounded state, a correction taints no result that is earlier, or is waiting in a lookup",
-        _UNMARKED,
-        _out_of_reach,
     ),
     Allowance(
         "limit",

@@ -1,6 +1,6 @@
 """The store of a run on the engine, which is a list, and what the repair of a task reads of it."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import compress
 from operator import not_
 from typing import Any, NamedTuple
@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 import meshfold as mf
 from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.model.versions import CurrentVersions, last_versions
-from meshfold_mesh.consumers.pipelines.corrections.repair import StoredRange
-from meshfold_mesh.consumers.ranges import Range, joined_key, key_text
+from meshfold_mesh.consumers.pipelines.corrections.repair import OF_OWN_KEYS, StoredRange
+from meshfold_mesh.consumers.ranges import FIRST_NS, Range, joined_key, key_text
 from meshfold_mesh.protocol.supersessions import NEVER
-from meshfold_native import Gap, limit_report, report_gaps
+from meshfold_native import Gap, gap_sources, limit_report, report_gaps
 
 #: by producer: the event time of each of its rewinds
 type Rewinds = dict[bytes, tuple[int, ...]]
@@ -33,6 +33,12 @@ class Entry(NamedTuple):
 
     def superseded_ns(self, rewinds: Rewinds) -> int:
         return min(rewinds.get(self.producer, ())[self.state :], default=NEVER)
+
+    def valid_report(self, rewinds: Rewinds, stored_ns: int) -> bytes:
+        """Return what some rewinds have left of its report."""
+        until_ns = self.superseded_ns(rewinds)
+        is_whole = until_ns == NEVER or not self.report
+        return self.report if is_whole else limit_report(self.report, until_ns, stored_ns)
 
     def taken(self, rewinds: Rewinds) -> list[mf.Event[float]]:
         """Return the events that a reader gets which has applied some rewinds."""
@@ -67,15 +73,18 @@ class Store:
 
 
 def open_gaps(entries: Iterable[tuple[int, Entry]], rewinds: Rewinds) -> list[Gap]:
-    """Return the gaps of a route as its history shows them. A loss begins after the events before it."""
+    """Return the gaps of a route as its history shows them."""
+    return [gap for _, gap in _by_producer(entries, rewinds)]
+
+
+def _by_producer(entries: Iterable[tuple[int, Entry]], rewinds: Rewinds) -> list[tuple[bytes, Gap]]:
+    """A loss begins after the events before it."""
     gaps: dict[tuple[bytes, int], Gap] = {}
     last: dict[tuple[bytes, str | None], dict[str | None, int]] = {}
     for stored_ns, entry in entries:
         times = last.setdefault((entry.producer, entry.device), {})
         times |= {event.key: event.time for event in entry.events if event.time <= stored_ns}
-        until_ns = entry.superseded_ns(rewinds)
-        is_whole = until_ns == NEVER or not entry.report
-        report = entry.report if is_whole else limit_report(entry.report, until_ns, stored_ns)
+        report = entry.valid_report(rewinds, stored_ns)
         for gap in report_gaps(report) if report else ():
             if "/meter/" in entry.route.text:
                 since_ns = min(times.values(), default=None) if gap.since_ns is None else gap.since_ns
@@ -84,7 +93,7 @@ def open_gaps(entries: Iterable[tuple[int, Entry]], rewinds: Rewinds) -> list[Ga
                 gaps[entry.producer, gap.id] = Gap(gap.cause, since_ns, gap.until_ns, scope=scope, key=key)
             else:
                 gaps[entry.producer, gap.id] = gap
-    return [gap for gap in gaps.values() if not gap.is_filled]
+    return [(producer, gap) for (producer, _), gap in gaps.items() if not gap.is_filled]
 
 
 class Snapshot(NamedTuple):
@@ -105,10 +114,35 @@ class Snapshot(NamedTuple):
         entries = self.store.of(route, self.offset)
         events = _current(self._inputs(entries, selected))
         unread = self._inputs(self.store.of(route)[len(entries) :], selected)
-        gaps = [gap for gap in open_gaps(entries, self.applied) if selected.overlaps(Range.of_gap(gap))]
-        losses = [gap for gap in gaps if gap.cause == "lost" and "/meter/" in route.text]
+        found = [
+            own for own in _by_producer(entries, self.applied) if selected.overlaps(Range.of_gap(own[1]))
+        ]
+        is_raw = "/meter/" in route.text
+        of_writers = [
+            own for own in found if is_raw and own[1].cause in OF_OWN_KEYS and own[1].scope == "all"
+        ]
+        gaps = [own[1] for own in found if own not in of_writers]
+        losses = [gap for gap in gaps if gap.cause == "lost" and is_raw]
         is_open = bool(unread) or any(event.provisional for event in events)
-        return StoredRange(events, [gap for gap in gaps if gap not in losses], losses, (), is_open)
+        gaps = [gap for gap in gaps if gap not in losses]
+        return StoredRange(events, gaps, losses, (), is_open, writer_gaps=of_writers)
+
+    async def written_keys(
+        self, route: mf.Route[Any], producer: bytes, keys: Collection[str | None]
+    ) -> Collection[str | None]:
+        entries = (entry for _, entry in self.store.of(route) if entry.producer == producer)
+        return {key_text(event) for entry in entries for event in entry.events}.intersection(keys)
+
+    async def oldest_stored_after(self, route: mf.Route[Any], selected: Range, *, by_key: bool) -> int | None:
+        begun = set[str | None]()
+        times_ns: list[int] = []
+        for event in self._inputs(self.store.of(route), selected._replace(since_ns=FIRST_NS)):
+            group = key_text(event) if by_key else None
+            if event.time >= selected.since_ns:
+                begun.add(group)
+            elif group in begun and not event.is_correction:
+                times_ns.append(event.time)
+        return min(times_ns, default=None)
 
     def _results(self, route: mf.Route[Any], selected: Range) -> Iterator[mf.Event[float]]:
         for _, entry in self.store.of(route):
@@ -116,10 +150,22 @@ class Snapshot(NamedTuple):
             yield from (event for event in events if selected.has(key_text(event), event.time))
 
     async def read_results(self, route: mf.Route[Any], selected: Range) -> StoredRange:
-        return StoredRange(_current(list(self._results(route, selected))))
+        entries = [pair for pair in self.store.of(route) if pair[1].producer == self.producer]
+        reports = filter(None, (entry.valid_report(self.store.rewinds, ns) for ns, entry in entries))
+        sources = {gap_id: own for report in reports for gap_id, own in gap_sources(report).items()}
+        gaps = (gap for gap in open_gaps(entries, self.store.rewinds) if gap.cause == "tainted")
+        omissions = [_of_source(gap, sources[gap.id]) for gap in gaps if selected.overlaps(Range.of_gap(gap))]
+        return StoredRange(_current(list(self._results(route, selected))), omissions=omissions)
 
     async def read_withdrawals(self, route: mf.Route[Any], selected: Range) -> list[mf.Event[Any]]:
         return [event for event in last_versions(list(self._results(route, selected))) if event.withdrawn]
+
+
+def _of_source(gap: Gap, source: int) -> tuple[int, Gap]:
+    """Undo how `report_gaps` has combined its id with its source."""
+    return source, Gap(
+        gap.cause, gap.since_ns, gap.until_ns, scope=gap.scope, key=gap.key, id=gap.id ^ source
+    )
 
 
 def _current(events: list[mf.Event[float]]) -> list[mf.Event[float]]:

@@ -423,20 +423,23 @@ class Task:
         """Revisions invalidate results, and the other events enter the graph."""
         repairs = self._repairs
         is_table = entry.given in self._wiring.table_inputs
+        repaired = repairs.out_of_order(entry.given, events)
         if self._backlog is not None and not is_table:
             events = without_revisions(self._backlog.select(events))
         revisions = set(correction_indices(events, additions=repairs.covers_all))
+        entering = {event.id for at, event in enumerate(events) if at not in revisions}
+        self._take_revisions(entry, [event for event in repaired if event.id in entering])
         for is_revision, run in groupby(enumerate(events), lambda pair: pair[0] in revisions):
-            alike = [event for _, event in run]
-            if not is_revision:
-                self._push_events(entry, alike)
-                continue
-            correct_table(self._graph, entry.given, alike)
-            for event in () if is_table else alike:
-                cause = Range(Keys("key", key_text(event)), event.time, event.time)
-                repairs.invalidate(entry.given, [(cause, event.producer)])
-                if not repairs.covers_all:
-                    self._push_gap(entry, event, "late")
+            (self._take_revisions if is_revision else self._push_events)(entry, [event for _, event in run])
+
+    def _take_revisions(self, entry: Entry, events: list[mf.Event[float]]) -> None:
+        if events:
+            correct_table(self._graph, entry.given, events)
+        for event in () if entry.given in self._wiring.table_inputs else events:
+            cause = Range(Keys("key", key_text(event)), event.time, event.time)
+            self._repairs.invalidate(entry.given, [(cause, event.producer)])
+            if not self._repairs.covers_all:
+                self._push_gap(entry, event, "late")
 
     def _push_events(self, entry: Entry, events: list[mf.Event[float]]) -> None:
         """A task undoes the step of a dead letter, and reports a gap that a redrive can fill."""
@@ -473,13 +476,19 @@ class Task:
     def _is_replaying(self) -> bool:
         return self._since_ns is not None or self._backlog is not None
 
+    def _run_repair(self) -> list[bytes]:
+        """Run the repair that the last checkpoint has begun, and return the reports of its gaps."""
+        if self._begun is None:
+            return []
+        plan, snapshot = self._begun
+        self._begun = None
+        outcome = asyncio.run(repair(plan, snapshot))
+        self._repairs.end(plan, outcome)
+        return [Report().gap(gap, source).encode() for source, gap in outcome.gaps]
+
     def _results(self) -> list[mf.Event[float]]:
-        """Take the live results, and then the corrections of the repair that has run meanwhile."""
+        """Take the live results, and then the corrections."""
         repairs = self._repairs
-        if self._begun is not None:
-            plan, snapshot = self._begun
-            self._begun = None
-            repairs.end(plan, asyncio.run(repair(plan, snapshot)))
         repairs.collect()
         live = self._drain()
         for output in live:
@@ -528,6 +537,7 @@ class Task:
         state = len(self._store.rewinds.get(producer, ()))
         entry = Entry(self.output, self.output, None, producer, [], b"", state, self._since_ns is not None)
         siblings = [producer for producer in self._producers if producer != entry.producer]
+        of_repair = self._run_repair()
         events = self._results()
         # While a result is provisional until its repair, only a changed gap causes a report.
         is_held = self._repairs.waiting_since_ns("awaited") is not None
@@ -535,7 +545,7 @@ class Task:
             not is_held and progress_interval(self._graph, self._announcer) is not None
         )
         before, after = self._take_progress(siblings) if has_news else ([], [])
-        entries = [entry._replace(report=report) for report in before]
+        entries = [entry._replace(report=report) for report in (*of_repair, *before)]
         if published := [e for e in events if self._since_ns is None or e.time >= self._since_ns]:
             entries.append(entry._replace(events=published))
         self._store.add(entries + [entry._replace(report=report) for report in after])

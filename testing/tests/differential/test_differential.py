@@ -27,8 +27,6 @@ EXPECTED_FAILURES: dict[tuple[Option, ...], set[int]] = {
     (): {
         # Behind unbounded state, a timer has not waited for a reading.
         *(28, 29, 77_222, 500_275, 500_586, 820_403, 4_200_484),
-        # A gap stays although the result that it stands for was repaired.
-        *(82, 77_130),
         # A device has lost readings of which no reader knows.
         *(103, 4_200_347),
     },
@@ -72,6 +70,11 @@ def test_the_first_backlog_of_a_device_and_a_clock_step_leave_no_row_wrong_witho
 
 @pytest.mark.seeds([8121, 8298], new=0)
 def test_a_repair_leaves_no_open_window_and_no_taint_behind_an_origin_that_has_ended(check) -> None:
+    check()
+
+
+@pytest.mark.seeds([564, 881, 610_011, 610_017, 610_036, 610_044, 610_048], new=0)
+def test_a_repair_leaves_exactly_the_taints_and_gaps_that_still_apply(check) -> None:
     check()
 
 

@@ -564,6 +564,15 @@ impl Watermarks {
         self.gaps.is_merged(writer)
     }
 
+    /// Remove a gap, without passing that on.
+    pub(in crate::operator) fn forget_gap(&mut self, writer: WriterId, gap: &Gap) {
+        let filled = Gap {
+            is_filled: true,
+            ..gap.clone()
+        };
+        self.gaps.set(writer, &filled);
+    }
+
     /// Remove the gaps that no further result can overlap.
     pub(super) fn forget_passed_gaps(&mut self) {
         if self.gaps.is_empty() && self.producer_gaps.is_empty() {

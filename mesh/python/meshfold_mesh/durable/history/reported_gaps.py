@@ -21,7 +21,7 @@ from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.reading.mirror_losses import MIRROR_LOSSES
 from meshfold_mesh.protocol.field_types import Int64
 from meshfold_mesh.protocol.supersessions import NEVER
-from meshfold_native import limit_report, report_gaps, split_key
+from meshfold_native import gap_sources, limit_report, report_gaps, split_key
 
 __all__ = ("ReportedGaps",)
 
@@ -45,6 +45,8 @@ class _Reported(msgspec.Struct, array_like=True):
     key: str | None
     #: the tag of the producer at the start of the chain
     root: bytes
+    #: for the reason `tainted`: the source for which its producer has reported it
+    source: int = 0
 
     def include(self, other: _Reported) -> None:
         """Widen this gap so that it covers another one. None means any time, device or key."""
@@ -84,7 +86,9 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         content = report.findings.reports[0][1] if is_of_mirror else report.meta
         if superseded_ns < NEVER:
             content = limit_report(content, superseded_ns, report.stored_ns)
-        for gap in report_gaps(content, report.producer, device):
+        gaps = report_gaps(content, report.producer, device)
+        sources = gap_sources(content) if any(gap.cause == "tainted" for gap in gaps) else {}
+        for gap in gaps:
             # 1. This report of the gap replaces the previous one.
             name = report.producer + gap.id.to_bytes(8)
             self.known.pop(name, None)
@@ -101,6 +105,7 @@ class ReportedGaps(msgspec.Struct, array_like=True):
             is_selected = not gap.is_filled and selection.overlaps(gap.since_ns, gap.until_ns)
             reason: GapReason = msgspec.convert(_REASONS.get(gap.cause, gap.cause), GapReason)
             new = _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, gap_device, key, gap.root)
+            new.source = sources.get(gap.id, 0)
             if reason == "not_measured":
                 self._record_outage(name + report.route.tag, new, is_selected=is_selected)
             elif is_selected:
@@ -136,13 +141,18 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         else:
             self.known.setdefault(new.reason.encode(), new).include(new)
 
-    def reported_by(self, producer: bytes) -> dict[int, Gap]:
-        """Return the gaps that a producer has reported, by their ids."""
+    def omissions_of(self, producer: bytes) -> dict[tuple[int, int], Gap]:
+        """Return the gaps with the reason `tainted`, by the source and the id in their report."""
         return {
-            int.from_bytes(name[8:]): gap.public(bytes.hex)
+            (gap.source, int.from_bytes(name[-8:]) ^ gap.source): gap.public(bytes.hex)
             for name, gap in self.known.items()
-            if name[:-8] == producer
+            if name[:-8] == producer and gap.reason == "tainted"
         }
+
+    def of_their_producers(self, name_of: Callable[[bytes], str]) -> list[tuple[bytes, Gap]]:
+        """Return those of `gaps` that a producer has reported of its own events, each with that producer."""
+        known = self.known.items()
+        return [(gap.root, gap.public(name_of)) for name, gap in known if gap.root and name[:-8] == gap.root]
 
     def gaps(self, name_of: Callable[[bytes], str]) -> Iterable[Gap]:
         """Return each gap once, although several stages or partitions may have reported it."""

@@ -167,7 +167,10 @@ class InvalidRanges:
             self._insert(first)
 
     def covering(self, output: str) -> Callable[[str | None, int], Invalid | None]:
-        """Return a function that finds a range with a result of an output, by its full key and its time."""
+        """Return a function that finds a range with a result of an output, by its full key and its time.
+
+        An awaited range also has the later results of its keys, because they must not overtake it.
+        """
         keyed = defaultdict[str | None, list[Invalid]](list)
         wide: list[Invalid] = []
         for own in self:
@@ -176,7 +179,13 @@ class InvalidRanges:
                 (keyed[keys.text] if keys.scope == "key" else wide).append(own)
 
         def find(key: str | None, time_ns: int) -> Invalid | None:
-            ranges = (own for own in (*keyed.get(key, ()), *wide) if own.results.has(key, time_ns))
+            ranges = (
+                own
+                for own in (*keyed.get(key, ()), *wide)
+                if own.results.has(
+                    key, min(time_ns, own.results.until_ns) if own.state == "awaited" else time_ns
+                )
+            )
             return min(ranges, key=lambda own: own.is_loss, default=None)
 
         return find

@@ -37,6 +37,8 @@ class Step:
     sources: list[list[Source]]
     #: whether it belongs to a Python actor without a state, which the engine cannot tell
     is_instant: bool
+    #: whether it emits the items of each key in the order of their times, whatever that of their arrival is
+    sorts: bool
     order: _Order = "any"
 
     @property
@@ -48,6 +50,11 @@ class Step:
     def has_memory(self) -> bool:
         """Whether its reach depends on the data."""
         return self.stage.memory in ("pause", "values", "presence")
+
+    @property
+    def is_unbounded(self) -> bool:
+        """Whether a result may depend on all earlier items."""
+        return self.stage.kind == "unbounded" and not self.is_instant
 
     def streams(self) -> Iterator[tuple[int, Source]]:
         """Iterate over its sources with their ports, except for the inputs that are its table."""
@@ -82,6 +89,19 @@ class Reach:
         self.depends_on_data: Final = self.retimes or any(step.has_memory for step in self.steps)
         #: whether each stage with such a reach has the keys of the output
         self.keeps_keys: Final = all(_keeps_keys(source, _PROBE) for source in self.sources)
+        #: whether each result depends only on the events of its own key, and on the rows for that
+        self.has_input_keys: Final = all(map(_has_input_keys, self.steps))
+        #: the inputs whose events a stage with unbounded state takes in the order of the store
+        self.unsorted_inputs: Final = frozenset(
+            route for step in self.steps if step.is_unbounded for route in _unsorted_inputs(step)
+        )
+        #: whether several keys of such an input may have one state
+        self.mixes_keys: Final = any(
+            _keys_before(step, route, _PROBE) != _PROBE
+            for step in self.steps
+            for route in (_unsorted_inputs(step) if step.is_unbounded else ())
+        )
+        self._behind_state = [step for step in self.steps if _is_behind_state(step)]
 
     def keys_of(self, input: Route[Any], keys: Keys) -> Keys | None:
         """Return the keys of the output that keys of an input can affect.
@@ -91,6 +111,17 @@ class Reach:
         """
         behind = [own for source in self.sources if (own := _keys_behind(source, input, keys))]
         return _union(behind)
+
+    def input_keys(self, input: Route[Any], keys: Keys) -> Keys | None:
+        """Return the keys of an input that keys of the output can depend on. None as for `keys_of`."""
+        return _union([own for source in self.sources if (own := _keys_before(source, input, keys))])
+
+    def held_span(self, since_ns: int, until_ns: int) -> tuple[int, int]:
+        """Widen some times by how long the stages behind unbounded state hold an item before its result."""
+        for stage in (step.stage for step in self._behind_state if step.stage.kind == "bounded"):
+            since_ns = stage.needs(since_ns, since_ns)[0]
+            until_ns = min(stage.affects(until_ns, until_ns)[1] + stage.memory_ns, LAST_NS)
+        return since_ns, until_ns
 
     def affected(self, cause: Range, *, at_input: bool = True) -> Range:
         """Return the results that may change, appear or vanish. Their end is `LAST_NS` if it is not known.
@@ -162,7 +193,8 @@ class _Steps:
         actor = self._wiring.actors.get(name)
         is_python = actor is not None and not actor.is_native
         is_instant = is_python and actor is not None and not (actor.remembers or actor.joins_inputs)
-        self.known[name, number] = step = Step(info.id, number, stage, sources, is_instant)
+        sorts = stage.order == "by_key" or info.stages[number].traits.keeps == "sorted"
+        self.known[name, number] = step = Step(info.id, number, stage, sources, is_instant, sorts)
         order = _order_of([source for _, source in step.streams()])
         step.order = _order_behind(stage, order)
         has_late_route = not stage.has_side_results and any(side.stage == number for side in info.sides)
@@ -196,6 +228,24 @@ def _keeps_keys(source: Source, keys: Keys) -> bool:
     )
 
 
+def _has_input_keys(step: Step) -> bool:
+    is_same = all(step.stage.keys_before(port, _PROBE) == _PROBE for port, _ in step.streams())
+    return is_same and (step.stage.looks_up_own_key or not step.tables)
+
+
+def _unsorted_inputs(source: Source) -> Iterator[Route[Any]]:
+    if isinstance(source, Route):
+        yield source
+    elif source is not None and not source.sorts:
+        for _, own in source.streams():
+            yield from _unsorted_inputs(own)
+
+
+def _is_behind_state(step: Step) -> bool:
+    before = (own for _, own in step.streams() if isinstance(own, Step))
+    return any(own.is_unbounded or _is_behind_state(own) for own in before)
+
+
 def _union(selections: Sequence[Keys]) -> Keys | None:
     joined = selections[0] if selections else None
     for keys in selections:
@@ -208,9 +258,20 @@ def _keys_behind(source: Source, route: Route[Any], keys: Keys) -> Keys | None:
         return ALL_KEYS if source is None else keys if source == route else None
     entering = ((port, _keys_behind(own, route, keys)) for port, own in source.streams())
     behind = [Keys(*source.stage.keys_behind(port, own)) for port, own in entering if own is not None]
-    # The engine does not know that the state of an actor is shared by all keys.
-    is_shared = source.stage.kind == "unbounded" and source.stage.has_side_results and not source.is_instant
-    return ALL_KEYS if behind and is_shared else _union(behind)
+    return ALL_KEYS if behind and _shares_state(source) else _union(behind)
+
+
+def _keys_before(source: Source, route: Route[Any], keys: Keys) -> Keys | None:
+    if not isinstance(source, Step):
+        return ALL_KEYS if source is None else keys if source == route else None
+    keys = ALL_KEYS if _shares_state(source) else keys
+    leaving = ((own, Keys(*source.stage.keys_before(port, keys))) for port, own in source.streams())
+    return _union([before for own, its in leaving if (before := _keys_before(own, route, its))])
+
+
+def _shares_state(step: Step) -> bool:
+    """The engine does not know that the state of an actor is shared by all keys."""
+    return step.is_unbounded and step.stage.has_side_results
 
 
 def _hull(times: Sequence[tuple[int, int]], cause: Range) -> tuple[int, int]:

@@ -25,7 +25,7 @@ from meshfold_mesh.consumers.ranges import (
 )
 from meshfold_native import Gap, split_key
 
-__all__ = ("ReadInput", "Recomputed", "StoredInput", "recompute")
+__all__ = ("ReadInput", "Recomputed", "StoredInput", "covering", "recompute")
 
 #: Returns a range of an input. The range has keys of that input.
 type ReadInput = Callable[[Route[Any], Range], Awaitable[StoredInput]]
@@ -200,7 +200,7 @@ class _Recomputation:
                 assert isinstance(route, Route)
                 tables[route] = own.union(tables.get(route, own))
         for route, own in tables.items():
-            selections = _covering(own.keys) if own.keys.scope == "key" else [ALL_KEYS]
+            selections = covering(own.keys) if own.keys.scope == "key" else [ALL_KEYS]
             parts = [await self._read(route, own._replace(keys=keys)) for keys in selections]
             events = [event for part in parts for event in part.events]
             run.load_table(route, StoredInput(events, [gap for part in parts for gap in part.gaps]))
@@ -243,7 +243,7 @@ class _Recomputation:
         )
 
 
-def _covering(keys: Keys) -> list[Keys]:
+def covering(keys: Keys) -> list[Keys]:
     """Return the full keys of the rows that apply to one."""
     device, key = split_key(keys.text)
     texts = keys.text, joined_key(device, None), joined_key(None, key), None

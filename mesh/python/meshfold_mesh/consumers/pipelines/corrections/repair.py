@@ -3,9 +3,12 @@
 It changes nothing, so it can be repeated. It reads only through a `Store`.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
@@ -16,12 +19,32 @@ from meshfold_mesh.consumers.pipelines.corrections.difference import (
     with_earlier_versions,
 )
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
-from meshfold_mesh.consumers.pipelines.corrections.recompute import Recomputed, StoredInput, recompute
+from meshfold_mesh.consumers.pipelines.corrections.recompute import (
+    Recomputed,
+    StoredInput,
+    covering,
+    recompute,
+)
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
-from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Range, key_text
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Keys, Range, joined_key, key_text
 from meshfold_native import Gap
 
-__all__ = ("FinalTimes", "RepairOutcome", "RepairPlan", "Store", "StoredRange", "repair")
+__all__ = (
+    "OF_OWN_KEYS",
+    "FinalTimes",
+    "RepairOutcome",
+    "RepairPlan",
+    "Store",
+    "StoredRange",
+    "late_gap",
+    "repair",
+)
+
+#: The causes of the gaps that concern only the keys which their producer writes.
+OF_OWN_KEYS: Final = ("source", "clock_step")
+
+#: An input, and one of its producers.
+type _Writer = tuple[Route[Any], bytes]
 
 
 class StoredRange(NamedTuple):
@@ -35,8 +58,11 @@ class StoredRange(NamedTuple):
     expired: Sequence[Gap] = ()
     #: whether the task will still read something of the range, or something in it is provisional
     is_open: bool = False
-    #: of an output: where the task has reported that it may have omitted results, because of a tainted value
-    omissions: Sequence[Gap] = ()
+    #: Of an output: where the task has reported that it may have omitted results, because of a tainted value,
+    #: and for which source.
+    omissions: Sequence[tuple[int, Gap]] = ()
+    #: further gaps, each with its producer: those of `OF_OWN_KEYS` that name neither a device nor a key
+    writer_gaps: Sequence[tuple[bytes, Gap]] = ()
 
 
 class Store(Protocol):
@@ -54,6 +80,21 @@ class Store(Protocol):
         """Return the withdrawals of its results that are in effect."""
         ...
 
+    async def written_keys(
+        self, route: Route[Any], producer: bytes, keys: Collection[str | None]
+    ) -> Collection[str | None]:
+        """Return those of some full keys of which a producer has stored an event on an input."""
+        ...
+
+    async def oldest_stored_after(self, route: Route[Any], selected: Range, *, by_key: bool) -> int | None:
+        """Return the least time before a range among the events of its keys that were stored after one in it.
+
+        All versions in the range count, but only the events before it that have entered the graph.
+
+        :param by_key: whether both must have the same full key
+        """
+        ...
+
 
 class FinalTimes(NamedTuple):
     """The times up to which the live graph publishes no further results."""
@@ -64,6 +105,12 @@ class FinalTimes(NamedTuple):
     def of(self, key: str | None) -> int:
         """Return that of a full key."""
         return self.by_key.get(key, self.others_ns)
+
+    def least_of(self, keys: Keys) -> int:
+        """Return the time up to which the results of all these keys are final."""
+        if keys.scope == "key":
+            return self.of(keys.text)
+        return min([self.others_ns, *(ns for key, ns in self.by_key.items() if keys.has(key))])
 
     @property
     def latest_ns(self) -> int:
@@ -116,8 +163,11 @@ class RepairOutcome:
     failures: Sequence[tuple[Event[Any], str]] = ()
     #: whether it has corrected all that it has read, and no stage has dropped any of that
     is_complete: bool = False
-    #: those of `StoredRange.omissions` that no longer apply
-    filled: list[Gap] = field(default_factory=list[Gap])
+    #: For the readers of the output: the `StoredRange.omissions` that are filled, and where results that it
+    #: cannot recompute may be missing. Each has its source, or None for all.
+    gaps: list[tuple[int | None, Gap]] = field(default_factory=list[tuple[int | None, Gap]])
+    #: if it only taints: the time of the last result that a stage may still hold with a wrong value
+    held_ns: int = FIRST_NS
     #: the events that it has read, and how far they reach back before the first result
     events: int = 0
     lookback_ns: int = 0
@@ -133,6 +183,9 @@ class _Inputs:
         self.has_losses = self.is_open = False
         #: the routes of which it has met expired events
         self.expired: set[Route[Any]] = set()
+        #: those whose `StoredRange.writer_gaps` it has met, and those whose gaps it leaves out
+        self.writers: set[_Writer] = set()
+        self.unrelated = frozenset[_Writer]()
 
     async def read(self, route: Route[Any], selected: Range) -> StoredInput:
         stored = await self._store.read_input(route, selected)
@@ -143,7 +196,9 @@ class _Inputs:
         self.is_open |= stored.is_open
         # An expired version of a table matters only if there is no later one.
         expired = () if route in self._tables else stored.expired
-        return StoredInput(stored.events, [*stored.gaps, *stored.losses, *expired])
+        self.writers.update((route, producer) for producer, _ in stored.writer_gaps)
+        related = (gap for producer, gap in stored.writer_gaps if (route, producer) not in self.unrelated)
+        return StoredInput(stored.events, [*stored.gaps, *related, *stored.losses, *expired])
 
 
 def _selector(ranges: Collection[Range]) -> Callable[[Event[Any]], bool]:
@@ -159,23 +214,15 @@ def _selector(ranges: Collection[Range]) -> Callable[[Event[Any]], bool]:
 
 async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     """Return what has to be published. It raises the errors of the store."""
+    if plan.is_marking:
+        return await _mark(plan, store)
     is_invalid = _selector(plan.ranges)
 
     def is_due(event: Event[Any]) -> bool:
         return event.time <= plan.final.of(key_text(event)) and is_invalid(event)
 
-    if plan.is_marking:
-        stored = await store.read_results(plan.output, plan.results)
-        outcome = RepairOutcome(events=len(stored.events))
-        for event in filter(is_invalid, stored.events):
-            if not event.provisional or (plan.reach.outcome == "recomputed" and is_due(event)):
-                _keep(plan, outcome, Change.marking(event), outcome.unknown)
-        return outcome
-
     inputs = _Inputs(store, plan.wiring.table_inputs)
-    are_keyed = all(own.keys.scope == "key" for own in plan.ranges)
-    keys = {own.keys.text for own in plan.ranges} if are_keyed else None
-    recomputed = await recompute(plan.wiring, plan.reach, plan.results, plan.cause_ns, inputs.read, keys)
+    recomputed = await _recompute(plan, store, inputs)
     stored = await store.read_results(plan.output, recomputed.covered)
     outcome = RepairOutcome(
         may_return=inputs.has_losses or bool(stored.losses),
@@ -194,13 +241,121 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     _decide(plan, outcome, list(changes), recomputed, inputs, stored)
     is_left = outcome.closed or outcome.kept or outcome.unknown or outcome.may_return
     outcome.is_complete = not (is_left or any(gap.cause == "dropped" for gap in recomputed.gaps))
-    outcome.filled = [] if is_left else [gap for gap in stored.omissions if _is_filled(gap, plan, recomputed)]
+    for source, gap in () if is_left else stored.omissions:
+        if _is_filled(gap, plan, recomputed):
+            outcome.gaps.append((source, _filled(gap)))
     if added := [own.event for own in outcome.changes if own.kind == "addition"]:
         since_ns = min(event.time if event.window_start is None else event.window_start for event in added)
         selected = recomputed.covered._replace(since_ns=since_ns)
         withdrawn = await store.read_withdrawals(plan.output, selected)
         outcome.changes = with_earlier_versions(outcome.changes, withdrawn)
     return outcome
+
+
+async def _mark(plan: RepairPlan, store: Store) -> RepairOutcome:
+    """Taint the results, because they cannot be recomputed."""
+    outcome = RepairOutcome()
+    reach = plan.reach
+    ranges = list(plan.ranges)
+    if reach.outcome == "marked" and not (plan.is_loss or reach.retimes):
+        outcome.held_ns = await _held_ns(plan, store, outcome)
+        ranges = [await _with_older_results(plan, store, own, outcome) for own in ranges]
+    selected = plan.results._replace(since_ns=min(own.since_ns for own in (plan.results, *ranges)))
+    stored = await store.read_results(plan.output, selected)
+    outcome.events += len(stored.events)
+    for event in filter(_selector(ranges), stored.events):
+        is_final = reach.outcome == "recomputed" and event.time <= plan.final.of(key_text(event))
+        if not event.provisional or is_final:
+            _keep(plan, outcome, Change.marking(event), outcome.unknown)
+    return outcome
+
+
+def _stored_inputs(plan: RepairPlan, keys: Keys) -> Iterator[tuple[Route[Any], Keys]]:
+    for route in plan.wiring.inputs:
+        if route.has_history and (own := plan.reach.input_keys(route, keys)) is not None:
+            yield route, own
+
+
+async def _held_ns(plan: RepairPlan, store: Store, outcome: RepairOutcome) -> int:
+    """Return the time of the last result of the input so far, unless all of them are stored."""
+    results = plan.results
+    since_ns, until_ns = plan.reach.held_span(results.since_ns, results.until_ns)
+    times_ns: list[int] = []
+    for route, keys in (
+        _stored_inputs(plan, results.keys) if plan.final.least_of(results.keys) < until_ns else ()
+    ):
+        stored = await store.read_input(route, Range(keys, since_ns, results.until_ns))
+        times_ns += (event.time for event in stored.events)
+    outcome.events += len(times_ns)
+    return plan.reach.held_span(since_ns, max(times_ns))[1] if times_ns else FIRST_NS
+
+
+async def _with_older_results(
+    plan: RepairPlan, store: Store, results: Range, outcome: RepairOutcome
+) -> Range:
+    """Extend a range to the results of older events that a stage has taken after its cause."""
+    reach = plan.reach
+    first_ns = reach.held_span(results.since_ns, results.since_ns)[0]
+    if first_ns > plan.cause_ns:
+        return results
+    since_ns = results.since_ns
+    for route, keys in _stored_inputs(plan, results.keys):
+        causes = Range(keys, first_ns, min(plan.cause_ns, results.until_ns))
+        if route not in reach.unsorted_inputs:
+            continue
+        if (ns := await store.oldest_stored_after(route, causes, by_key=not reach.mixes_keys)) is not None:
+            since_ns = min(since_ns, reach.affected(Range(results.keys, ns, ns)).since_ns)
+    # The gap of the cause does not cover the results before it, which may be missing.
+    looks_ahead = reach.affected(Range(results.keys, plan.cause_ns, plan.cause_ns)).since_ns < plan.cause_ns
+    missing = Range(results.keys, max(since_ns, plan.closed_ns), min(plan.cause_ns, results.until_ns))
+    if (looks_ahead or since_ns < results.since_ns) and missing.since_ns <= missing.until_ns:
+        outcome.gaps.append((None, late_gap(missing)))
+    return results._replace(since_ns=since_ns)
+
+
+def late_gap(missing: Range) -> Gap:
+    """Return the gap of results that late input would have added."""
+    keys = missing.keys
+    text = joined_key(keys.text, None) if keys.scope == "device" else keys.text
+    gap_id = zlib.crc32(repr((text, missing[1:])).encode())
+    return Gap("late", missing.since_ns, missing.until_ns, scope=keys.scope, key=text, id=gap_id)
+
+
+async def _recompute(plan: RepairPlan, store: Store, inputs: _Inputs) -> Recomputed:
+    """A batch run applies the gap of a writer to all keys. For those of others, it is repeated without."""
+    are_keyed = all(own.keys.scope == "key" for own in plan.ranges)
+    keys = {own.keys.text for own in plan.ranges} if are_keyed else None
+    run = partial(recompute, plan.wiring, plan.reach, plan.results, plan.cause_ns, inputs.read, keys)
+    recomputed = await run()
+    if not (inputs.writers and plan.reach.has_input_keys):
+        return recomputed
+    tainted = {key_text(event) for event in recomputed.results if is_partial(event)}
+    for writers, own in (await _by_unrelated_writers(store, inputs.writers, tainted)).items():
+        inputs.unrelated = writers
+        other = await run()
+        replaced = _selector([Range(Keys("key", key), *other.covered[1:]) for key in own])
+        results = [event for event in recomputed.results if not replaced(event)]
+        results += (e for e in other.results if replaced(e) and e.time <= recomputed.covered.until_ns)
+        recomputed = recomputed._replace(results=results)
+    return recomputed
+
+
+async def _by_unrelated_writers(
+    store: Store, writers: Collection[_Writer], keys: Collection[str | None]
+) -> dict[frozenset[_Writer], list[str | None]]:
+    """Group keys by the writers that have stored neither an event of them nor a row for them, if any."""
+    rows = {key: {own.text for own in covering(Keys("key", key))} for key in keys}
+    wanted = set[str | None]().union(*rows.values())
+    written = {writer: await store.written_keys(*writer, wanted) for writer in writers if wanted}
+    groups = defaultdict[frozenset[_Writer], list[str | None]](list)
+    for key, own in rows.items():
+        if unrelated := frozenset(writer for writer, its in written.items() if own.isdisjoint(its)):
+            groups[unrelated].append(key)
+    return groups
+
+
+def _filled(gap: Gap) -> Gap:
+    return Gap(gap.cause, gap.since_ns, gap.until_ns, scope=gap.scope, key=gap.key, id=gap.id, is_filled=True)
 
 
 def _is_filled(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> bool:

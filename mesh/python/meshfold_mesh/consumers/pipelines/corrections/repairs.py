@@ -38,6 +38,7 @@ from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, key_text
 from meshfold_native import (
     batch_events,
+    correction_indices,
     final_times,
     finalize_batch,
     hold_back_batch,
@@ -96,6 +97,7 @@ class Repairs:
         self._outputs: dict[str, tuple[Route[Any], Reach]] = {}
         #: whether it recomputes all outputs, so that the live graph need not hear of late input
         self.covers_all = False
+        self._unsorted_inputs = frozenset[Route[Any]]()
         #: Results are closed after this time, if it is set.
         self.closed_after_ns: int | None = None
         #: whether this run replays input whose results are stored
@@ -139,6 +141,9 @@ class Repairs:
                 self._outputs[route.address] = route, reach
         recomputed = [route for route, reach in self._outputs.values() if reach.outcome == "recomputed"]
         self.covers_all = 0 < len(recomputed) == len(wiring.outputs)
+        self._unsorted_inputs = frozenset(
+            own for _, reach in self._outputs.values() for own in reach.unsorted_inputs
+        )
         set_repaired_outputs(self._graph, recomputed)
         self.invalid.keep(lambda own: own if own.output in self._outputs else None)
 
@@ -162,13 +167,18 @@ class Repairs:
             if reach.outcome != "recomputed" or address in rebuilt:
                 continue
             final = self._final(address, ALL_KEYS)
-            since_ns = max(_least_ns(final, ALL_KEYS), self.past.oldest_ns() - 1, self.past.start_ns) + 1
+            since_ns = max(final.least_of(ALL_KEYS), self.past.oldest_ns() - 1, self.past.start_ns) + 1
             cause_ns = max(stored_ns, min(final.latest_ns + 1, now_ns + FUTURE_NS))
             results = reach.affected(Range(ALL_KEYS, cause_ns, cause_ns), at_input=False)
             if since_ns <= results.until_ns:
                 results = results._replace(since_ns=since_ns)
                 edited = Invalid(address, results, cause_ns, _EDITED, now_ns, "open", since_ns, is_loss=True)
                 self.invalid.add(edited, now_ns)
+
+    def out_of_order(self, route: Route[Any], events: list[Event[Any]]) -> list[Event[Any]]:
+        """Return the results of repairs upstream that would enter an unbounded state after later ones."""
+        indices = correction_indices(events, additions=True) if route in self._unsorted_inputs else ()
+        return [events[at] for at in indices if Taint.STATE_RECOMPUTED in events[at].taints]
 
     def check_closed(self, since_ns: int) -> None:
         """Have the closed results from a time on compared with their input, which has changed."""
@@ -207,7 +217,7 @@ class Repairs:
         return FinalTimes(*final_times(self._graph, self._outputs[address][0], keys))
 
     def _least_final_ns(self, invalid: Invalid) -> int:
-        return _least_ns(self._final(invalid.output, invalid.results.keys), invalid.results.keys)
+        return self._final(invalid.output, invalid.results.keys).least_of(invalid.results.keys)
 
     @property
     def has_open_ranges(self) -> bool:
@@ -234,21 +244,26 @@ class Repairs:
         :param is_prompt: whether a repair can follow at once
         """
         route, reach = self._outputs.get(output.address, (None, None))
-        if not self.invalid or route is None or reach is None or reach.outcome != "recomputed":
+        if not self.invalid or route is None or reach is None:
             return output
         find = self.invalid.covering(output.address)
         provisional: set[int] = set()
         partial: set[int] = set()
+        #: by key: the last result of this batch that is awaited
+        awaited: dict[str | None, Invalid] = {}
         now_ns = self._now_ns()
         for event in batch_events(route, output.meta, None, bytes(8), bytes(8), ()):
             key = key_text(event)
-            if event.provisional or (invalid := find(key, event.time)) is None:
+            if event.provisional or (invalid := find(key, event.time) or awaited.get(key)) is None:
+                continue
+            if reach.outcome == "marked":
+                partial.update(() if invalid.is_loss or invalid.producer == _REPLAYED else [event.seq])
                 continue
             keys = Keys("key", key)
             state: State = "due"
             is_loss = invalid.is_loss and invalid.producer != _EDITED
             if not is_prompt:
-                partial.update(() if is_loss else [event.seq])
+                partial.update(() if is_loss and invalid.state != "awaited" else [event.seq])
             elif event.result_id is not None and event.time <= self._final(output.address, keys).of(key):
                 provisional.add(event.seq)
                 state = "awaited"
@@ -256,6 +271,8 @@ class Repairs:
             producer = b"" if invalid.producer == _REPLAYED else invalid.producer
             own = Invalid(output.address, results, event.time, producer, now_ns, state, is_loss=is_loss)
             self.invalid.add(own, now_ns)
+            if state == "awaited":
+                awaited[key] = own
         if not (provisional or partial):
             return output
         return replace(output, meta=hold_back_batch(output.meta, provisional, partial))
@@ -408,7 +425,7 @@ class Repairs:
         end_ns = plan.results.until_ns
         for own in taken:
             results = own.results
-            final_ns = _least_ns(plan.final, results.keys)
+            final_ns = plan.final.least_of(results.keys)
             is_settled = outcome.settled_ns < end_ns and outcome.settled_ns <= final_ns
             if outcome.may_return and own.attempts <= len(RETRIES_NS):
                 done = replace(own, results=results._replace(until_ns=min(results.until_ns, end_ns)))
@@ -417,8 +434,9 @@ class Repairs:
                 for keys in _unsettled(own, end_ns, outcome):
                     rest = Range(keys, end_ns + 1, results.until_ns)
                     self.invalid.add(replace(own, results=rest, attempts=0), now_ns, wait_ns=0)
-            rest = Range(results.keys, max(results.since_ns, final_ns + 1), min(results.until_ns, end_ns))
-            if rest.since_ns <= rest.until_ns and plan.reach.outcome == "recomputed" and not is_settled:
+            last_ns = end_ns if plan.reach.outcome == "recomputed" else outcome.held_ns
+            rest = Range(results.keys, max(results.since_ns, final_ns + 1), min(results.until_ns, last_ns))
+            if rest.since_ns <= rest.until_ns and not is_settled:
                 waits = replace(own, results=rest, state="open", attempts=0)
                 self._add_open(waits, outcome, now_ns)
 
@@ -442,10 +460,3 @@ def _unsettled(invalid: Invalid, end_ns: int, outcome: RepairOutcome) -> list[Ke
     if unsettled is None or invalid.cause_ns > end_ns or len(unsettled) > RANGES_MAX // 4:
         return [keys]
     return [Keys("key", key) for key in unsettled if keys.has(key)]
-
-
-def _least_ns(final: FinalTimes, keys: Keys) -> int:
-    """Return the time up to which the results of all these keys are final."""
-    if keys.scope == "key":
-        return final.of(keys.text)
-    return min([final.others_ns, *(ns for key, ns in final.by_key.items() if keys.has(key))])

@@ -1,6 +1,5 @@
 """`GapRecorder`: adds the gaps that a graph has found to the `GapRecords` of its task."""
 
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -15,11 +14,12 @@ from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords, Uncor
 from meshfold_mesh.consumers.pipelines.analysis.lookback import assigns_times
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change
+from meshfold_mesh.consumers.pipelines.corrections.repair import late_gap
 from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.gaps.combined_results import CombinedResults
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
-from meshfold_mesh.consumers.ranges import key_text
+from meshfold_mesh.consumers.ranges import Keys, Range, key_text
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable.history.stored_windows import span_of
 from meshfold_mesh.durable.reading.unread_events import CLOCK_SET_NS
@@ -140,18 +140,12 @@ class GapRecorder:
                 missing[key_text(event)] = min(known[0], last_ns), max(known[1], last_ns)
         for device, times_ns in spans.items():
             self._records.add_kept(output.text, device, times_ns, self._now_ns(), cause)
-        for key, times_ns in missing.items():
-            gap = Gap("late", *times_ns, scope="key", key=key, id=zlib.crc32(repr((key, times_ns)).encode()))
-            self._reports.setdefault(output, Report()).gap(gap)
+        self.report(output, [(None, late_gap(Range(Keys("key", key), *own))) for key, own in missing.items()])
 
-    def report_filled(self, output: Route[Any], gaps: Sequence[Gap]) -> None:
-        """Tell the readers of an output that a repair has ended some of its gaps."""
-        for gap in gaps:
-            filled = Gap(
-                gap.cause, gap.since_ns, gap.until_ns, scope=gap.scope, key=gap.key, id=gap.id, is_filled=True
-            )
-            # Readers have combined the id with its source, and 0 leaves it as it is.
-            self._reports.setdefault(output, Report()).gap(filled, 0)
+    def report(self, output: Route[Any], gaps: Sequence[tuple[int | None, Gap]]) -> None:
+        """Tell the readers of an output of the gaps that a repair has found or ended."""
+        for source, gap in gaps:
+            self._reports.setdefault(output, Report()).gap(gap, source)
 
     def take_reports(self) -> list[OutputBatch]:
         """Return those gaps, as outputs."""

@@ -3,6 +3,9 @@
 They invalidate results, and do not enter the graph. The exception is a run that begins with the first event.
 Of its **backlog**, which is what is stored then, the graph gets only the current versions, as ordinary
 events. That need not be saved: a later run invalidates the results of the remaining ones.
+
+An addition also enters a graph that has results which are not recomputed. If it comes to an unbounded state
+without being sorted, it taints that state, as does a repaired result in a backlog.
 """
 
 import contextlib
@@ -71,6 +74,7 @@ class InputRevisions:
         """Return the work items for some events of an input."""
         graph = self._graph
         events = item.events
+        repaired = graph.repairs.out_of_order(route, events)
         if (backlog := self._backlogs.get(route)) is not None and (
             backlog or correction_indices(events, True)
         ):
@@ -78,10 +82,14 @@ class InputRevisions:
                 own for event in events for own in _current(backlog, event, is_usable=not item.unusable)
             ]
             item = replace(item, events=events)
-        if not (indices := correction_indices(events, additions=graph.repairs.covers_all)):
-            return [item] if events else []
-        revisions = set(indices)
+        revisions = set(correction_indices(events, additions=graph.repairs.covers_all))
         items: list[WorkItem] = []
+        if repaired:
+            entering = {event.id for at, event in enumerate(events) if at not in revisions}
+            if late := [event for event in repaired if event.id in entering]:
+                items.append(WorkItem([], action=partial(graph.take_revisions, route, late)))
+        if not revisions:
+            return [*items, item] if events else []
         for is_revision, run in groupby(enumerate(events), lambda pair: pair[0] in revisions):
             alike = [event for _, event in run]
             if is_revision:

@@ -1,7 +1,8 @@
 """`CheckpointStore`: reads the input and the output of a task as of one of its checkpoints."""
 
 import copy
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any, Final, Self
 
 from meshfold_core.history.gap import Gap as HistoryGap
@@ -9,7 +10,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.consumers.pipelines.corrections.repair import StoredRange
+from meshfold_mesh.consumers.pipelines.corrections.repair import OF_OWN_KEYS, StoredRange
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.ranges import Keys, Range, joined_key, key_text
 from meshfold_mesh.consumers.runner import RunContext
@@ -19,7 +20,9 @@ from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.earlier_runs import QUERY_S
 from meshfold_mesh.durable.history.cursor import Cursor
 from meshfold_mesh.durable.history.reader import HistoryReader
+from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
+from meshfold_mesh.durable.history.writers import oldest_stored_after, written_keys
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.protocol.supersessions import STATE_ID_BYTES
 from meshfold_native import Gap, split_key
@@ -87,14 +90,18 @@ class CheckpointStore:
         store._has_others = True
         return store
 
-    async def _read(
-        self, route: Route[Any], selected: Range, select: _Select, *, replaced: bool = False
-    ) -> StoredRange:
+    def _query(self, route: Route[Any], selected: Range) -> tuple[Scanner, Selection]:
         keys = selected.keys
         scanner = self._context.durable.scanner(route, QUERY_S)
         scanner.device = keys.device
         device, key = split_key(keys.text) if keys.scope == "key" else (None, None)
-        selection = Selection(selected.since_ns, min(selected.until_ns + 1, 2**63 - 1), key, device)
+        return scanner, Selection(selected.since_ns, min(selected.until_ns + 1, 2**63 - 1), key, device)
+
+    async def _read(
+        self, route: Route[Any], selected: Range, select: _Select, *, replaced: bool = False
+    ) -> StoredRange:
+        keys = selected.keys
+        scanner, selection = self._query(route, selected)
         events: list[Event[Any]] = []
 
         async def take(more: list[Event[Any]], *_: object) -> None:
@@ -120,16 +127,23 @@ class CheckpointStore:
             is_older = self._until_ns < self._state.repairs.past.oldest_ns(stored.expired_ns)
             if stored.expired_ns and selected.since_ns <= until_ns and not is_older:
                 expired.append(_gap("lost", None, until_ns, _device(route, address), None))
+        reported = cursor.seen.reported
+        of_writers = [
+            (producer, gap)
+            for producer, gap in reported.of_their_producers(scanner.log.name_of)
+            if gap.reason in OF_OWN_KEYS and gap.device is None and gap.key is None
+        ]
+        gaps = [gap for gap in gaps if all(gap != own for _, own in of_writers)]
         return StoredRange(
             events,
             _gaps(route, (gap for gap in gaps if gap.reason not in ("expired", *_LOSSES))),
             _gaps(route, (gap for gap in gaps if gap.reason in _LOSSES), "lost"),
             expired,
             omissions=[
-                _gap(gap.reason, gap.since, gap.until, gap.device, gap.key, gap_id)
-                for gap_id, gap in cursor.seen.reported.reported_by(self._state.repairs.past.producer).items()
-                if gap.reason == "tainted"
+                (source, _gap(gap.reason, gap.since, gap.until, gap.device, gap.key, gap_id))
+                for (source, gap_id), gap in reported.omissions_of(self._state.repairs.past.producer).items()
             ],
+            writer_gaps=[(producer, own) for producer, gap in of_writers for own in _gaps(route, [gap])],
         )
 
     async def read_input(self, route: Route[Any], selected: Range) -> StoredRange:
@@ -169,7 +183,25 @@ class CheckpointStore:
             stored.losses,
             [*stored.expired, *(_gap("lost", None, ns, *parts) for parts, ns in last_skipped.items())],
             is_open or any(event.provisional for event in events),
+            writer_gaps=stored.writer_gaps,
         )
+
+    async def written_keys(
+        self, route: Route[Any], producer: bytes, keys: Collection[str | None]
+    ) -> Collection[str | None]:
+        """See `Store.written_keys`."""
+        scanner = self._context.durable.scanner(route, QUERY_S)
+        return await scanner.run(partial(written_keys, scanner, producer, keys))
+
+    async def oldest_stored_after(self, route: Route[Any], selected: Range, *, by_key: bool) -> int | None:
+        """See `Store.oldest_stored_after`."""
+        scanner, selection = self._query(route, selected)
+
+        def group_of(event: Event[Any]) -> Keys | None:
+            key = key_text(event)
+            return (Keys("key", key) if by_key else selected.keys) if selected.keys.has(key) else None
+
+        return await scanner.run(partial(oldest_stored_after, scanner, selection, group_of))
 
     async def _of_partition(self, events: list[Event[Any]]) -> list[Event[Any]]:
         spec = self._state.spec

@@ -35,9 +35,8 @@ LIST_BYTES: Final = 16 * 1024 * 1024
 PAGE_BYTES: Final = 96 * 1024
 VALUES_BYTES: Final = 16 * 1024
 ROW_BYTES: Final = 320
-#: Seconds that a response waits for its list, and between two checkpoints while the task is not idle.
+#: Seconds that a response waits for its list.
 WAIT_S: Final = 5.0
-BUSY_S: Final = 0.1
 #: The result time that the first repair covers, and by how much the next one may be longer.
 FIRST_SPAN_NS: Final = 3600 * 10**9
 GROWTH_MAX: Final = 4
@@ -80,11 +79,17 @@ class DifferenceLists:
         for job in self._lists.values():
             job.cancel()
 
+    @property
+    def is_due(self) -> bool:
+        """Whether a list waits for a checkpoint, and that would have all results of the input so far."""
+        task = self._state.task
+        return bool(self._waiting) and task.is_idle() and not task.is_paused()
+
     def capture(self, offset: ReaderOffset) -> None:
         """Let the lists that are waiting begin, as of the checkpoint that is being captured."""
         state = self._state
         task = state.task
-        if not (self._waiting and isinstance(task, OperatorsTask) and task.is_idle()) or task.is_paused():
+        if not (self.is_due and isinstance(task, OperatorsTask)):
             return
         inputs = (*task.wiring.inputs, *task.wiring.live_inputs)
         snapshot = _Snapshot(CheckpointStore(self._context, state, offset, 0), {})
@@ -93,7 +98,8 @@ class DifferenceLists:
             if reach.outcome == "recomputed":
                 snapshot.outputs[route] = reach, FinalTimes(*final_times(state.graph, route, ALL_KEYS))
         while self._waiting:
-            self._waiting.pop().set_result(snapshot)
+            if not (waiter := self._waiting.pop()).cancelled():
+                waiter.set_result(snapshot)
 
     async def page(self, asked: ListDifferences) -> DifferencePage:
         """See `TaskRunner.differences`."""
@@ -131,13 +137,13 @@ class DifferenceLists:
 
     async def _snapshot(self) -> _Snapshot:
         self._waiting.append(captured := asyncio.Future[_Snapshot]())
-        while not captured.done():
-            await self._commit()
-            await asyncio.sleep(0 if captured.done() else BUSY_S)
+        await self._commit()
+        # If the task was busy, its runner takes a checkpoint when the list `is_due`.
+        snapshot = await captured
         # The outputs of a checkpoint are released before the next one is taken.
         await self._commit()
         await self._checkpoints.wait_until_stored()
-        return captured.result()
+        return snapshot
 
     async def _compare(self, asked: ListDifferences) -> _List:
         state = self._state

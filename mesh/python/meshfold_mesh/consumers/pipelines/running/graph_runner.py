@@ -468,6 +468,13 @@ class GraphRunner(TaskRunner):
         """
         return len(self.state.dead) != self._committed_letters
 
+    @property
+    def _has_due_list(self) -> bool:
+        """Whether the next checkpoint would let a list of differences begin."""
+        return self._differences.is_due and not (
+            self.inputs.revisions.has_backlog or self.inputs.is_seeking or self.state.replay.is_active
+        )
+
     def _is_full(self) -> bool:
         """Return whether the next checkpoint has reached its size limits."""
         read_bytes = self.inputs.done_bytes - self._committed_bytes
@@ -525,7 +532,12 @@ class GraphRunner(TaskRunner):
                 # The inputs can be read again, so saving this progress only shortens a recovery. If there are
                 # outputs or dead letters, `_commit_all` chooses an earlier time.
                 self._commit_in(self._pace.postpone())
-            elif item is not None or self.state.report_s == 0 or self.state.repairs.invalid:
+            elif (
+                item is not None
+                or self.state.report_s == 0
+                or self.state.repairs.invalid
+                or self._has_due_list
+            ):
                 # The item itself need not be saved, but its results are released only by a checkpoint, and it
                 # may have set a timer. `_commit_all` schedules both.
                 self._wake.set()
@@ -540,7 +552,7 @@ class GraphRunner(TaskRunner):
                 self._commit_in(repair_s)
             if timer_s is not None and self.task.uses_clock:
                 self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
-            if self.task.is_paused() and self.state.outputs.are_pending:
+            if (self.task.is_paused() and self.state.outputs.are_pending) or self._has_due_list:
                 self._commit_now()
             if self._has_new_dead_letters:
                 self._commit_in(QUIET_S_MIN)

@@ -166,7 +166,7 @@ class RepairRunner:
             }
             for cause, changes in wrong.items():
                 state.recorder.add_uncorrected(cause, plan.output, changes)
-        state.recorder.report_filled(plan.output, outcome.filled)
+        state.recorder.report(plan.output, outcome.gaps)
         self._repairs.end(plan, outcome)
 
     def _fill(self, events: Sequence[Event[Any]], plan: RepairPlan) -> None:
