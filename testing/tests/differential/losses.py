@@ -146,7 +146,9 @@ def planned_gaps(output: Output, *, has_state: bool = True) -> list[Span]:
         faults = (step for step in plan.frame if isinstance(step, Fault))
         lost_s = (fault.at_s for fault in faults if fault.what in ("lose", "image", *DISK_LOSSES))
         # The first reading after a pause has had no report yet.
-        for reported_s in (_proven_s(plan, VICTIM, at_s - QUIET_S) for at_s in lost_s):
+        begin_s, end_s = plan.outage(VICTIM)
+        online_s = (begin_s if begin_s <= at_s <= end_s else at_s for at_s in lost_s)
+        for reported_s in (_proven_s(plan, VICTIM, at_s - QUIET_S) for at_s in online_s):
             spans = [span._replace(since_s=min(span.since_s, reported_s)) for span in spans]
     return affected(plan, output.stages, spans, has_state=has_state)
 
