@@ -62,6 +62,8 @@ class HistoryReader:
         self._replaced = replaced
         #: With `replaced`, these are the corrections that it has read so far.
         self.versions = CurrentVersions()
+        #: see `ReportedGaps.record`
+        self.gap_sources: dict[bytes, int] = {}
         self._scanner = scanner
         self._selection = selection
         self._cursor = cursor
@@ -167,7 +169,7 @@ class HistoryReader:
         route = self._scanner.route
         device = route.addr.device_of(report.route.addr) if route.placeholders else None
         superseded_ns = self._scanner.log.supersessions.superseded_ns(report)
-        self._cursor.seen.reported.record(report, self._selection, device, superseded_ns)
+        self.gap_sources |= self._cursor.seen.reported.record(report, self._selection, device, superseded_ns)
 
     async def _read_provisional(self, index: RouteIndex, take: TakeEvents) -> bool:
         """Return whether all provisional results fit into the page."""

@@ -8,7 +8,7 @@ The gaps travel in the query's cursor, so their number is limited. Beyond a limi
 widen a gap.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import blake2b
 from typing import Final
 
@@ -45,8 +45,6 @@ class _Reported(msgspec.Struct, array_like=True):
     key: str | None
     #: the tag of the producer at the start of the chain
     root: bytes
-    #: for the reason `tainted`: the source for which its producer has reported it
-    source: int = 0
 
     def include(self, other: _Reported) -> None:
         """Widen this gap so that it covers another one. None means any time, device or key."""
@@ -74,8 +72,10 @@ class ReportedGaps(msgspec.Struct, array_like=True):
     #: end whose start has expired, therefore keeps it open, and cannot end another outage.
     open_outages: dict[str, tuple[int, _Reported]] = {}
 
-    def record(self, report: Batch, selection: Selection, device: str | None, superseded_ns: int) -> None:
-        """Apply a progress report.
+    def record(
+        self, report: Batch, selection: Selection, device: str | None, superseded_ns: int
+    ) -> dict[bytes, int]:
+        """Apply a progress report. Return the sources of its selected gaps with the reason `tainted`.
 
         :param device: what the placeholders of the route stand for
         :param superseded_ns: the time from which a rewind has replaced the results of its producer
@@ -88,6 +88,7 @@ class ReportedGaps(msgspec.Struct, array_like=True):
             content = limit_report(content, superseded_ns, report.stored_ns)
         gaps = report_gaps(content, report.producer, device)
         sources = gap_sources(content) if any(gap.cause == "tainted" for gap in gaps) else {}
+        selected: dict[bytes, int] = {}
         for gap in gaps:
             # 1. This report of the gap replaces the previous one.
             name = report.producer + gap.id.to_bytes(8)
@@ -105,11 +106,13 @@ class ReportedGaps(msgspec.Struct, array_like=True):
             is_selected = not gap.is_filled and selection.overlaps(gap.since_ns, gap.until_ns)
             reason: GapReason = msgspec.convert(_REASONS.get(gap.cause, gap.cause), GapReason)
             new = _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, gap_device, key, gap.root)
-            new.source = sources.get(gap.id, 0)
+            if reason == "tainted" and is_selected:
+                selected[name] = sources[gap.id]
             if reason == "not_measured":
                 self._record_outage(name + report.route.tag, new, is_selected=is_selected)
             elif is_selected:
                 self._add(name, replace(new, reason="lost", root=b"") if is_of_mirror else new)
+        return selected
 
     def _record_outage(self, name: bytes, new: _Reported, *, is_selected: bool) -> None:
         was_listed = self.outages.pop(name, None) is not None
@@ -141,12 +144,15 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         else:
             self.known.setdefault(new.reason.encode(), new).include(new)
 
-    def omissions_of(self, producer: bytes) -> dict[tuple[int, int], Gap]:
-        """Return the gaps with the reason `tainted`, by the source and the id in their report."""
+    def omissions_of(self, producer: bytes, sources: Mapping[bytes, int]) -> dict[tuple[int, int], Gap]:
+        """Return the gaps with the reason `tainted`, by the source and the id in their report.
+
+        :param sources: what `record` has returned
+        """
         return {
-            (gap.source, int.from_bytes(name[-8:]) ^ gap.source): gap.public(bytes.hex)
+            (sources[name], int.from_bytes(name[-8:]) ^ sources[name]): gap.public(bytes.hex)
             for name, gap in self.known.items()
-            if name[:-8] == producer and gap.reason == "tainted"
+            if name[:-8] == producer and name in sources
         }
 
     def of_their_producers(self, name_of: Callable[[bytes], str]) -> list[tuple[bytes, Gap]]:

@@ -128,6 +128,7 @@ class CheckpointStore:
             if stored.expired_ns and selected.since_ns <= until_ns and not is_older:
                 expired.append(_gap("lost", None, until_ns, _device(route, address), None))
         reported = cursor.seen.reported
+        omissions = reported.omissions_of(self._state.repairs.past.producer, reader.gap_sources)
         of_writers = [
             (producer, gap)
             for producer, gap in reported.of_their_producers(scanner.log.name_of)
@@ -141,7 +142,7 @@ class CheckpointStore:
             expired,
             omissions=[
                 (source, _gap(gap.reason, gap.since, gap.until, gap.device, gap.key, gap_id))
-                for (source, gap_id), gap in reported.omissions_of(self._state.repairs.past.producer).items()
+                for (source, gap_id), gap in omissions.items()
             ],
             writer_gaps=[(producer, own) for producer, gap in of_writers for own in _gaps(route, [gap])],
         )
