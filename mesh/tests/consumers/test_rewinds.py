@@ -155,13 +155,23 @@ async def test_a_changed_state_is_rebuilt_without_publishing(plant: Plant, parti
     await feed.publish(22)
     await plant.mesh.advance(3)
     before = {event.id for event in await results(plant)}
+    # With the same partitions, a wider window begins after the last result of its key.
+    cuts = {event.key: event.time for event in await plant.source.history(SUMS) if partitions == 2}
     await plant.deploy(version(width="8s", partitions=partitions))
     await feed.publish(15)
     await plant.mesh.advance(8)
     new = [event for event in await results(plant) if event.id not in before and event.route != ALARMS]
     expected = uninterrupted(feed.inputs, "8s") - uninterrupted(feed.inputs[:22], "8s")
+    uncounted = [
+        (number * (int(moment.timestamp()) * 10**9 > cuts.get(key, 0)), key, moment)
+        for number, key, moment in feed.inputs
+    ]
+    sums = uninterrupted(uncounted, "8s") - uninterrupted(uncounted[:22], "8s")
     assert sorted(map(row, new)) == sorted(
-        result for result in expected.elements() if result[0] != ALARMS.text
+        [
+            *(result for result in expected.elements() if result[0] not in (ALARMS.text, SUMS.text)),
+            *(result for result in sums.elements() if result[0] == SUMS.text and result[3]),
+        ]
     )
     assert not [taint for event in new for taint in event.taints if taint.startswith("STATE_")]
 
