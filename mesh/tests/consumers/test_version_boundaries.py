@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 WEB = mf.route("till/web/sales", int, retention="30d")
 VALID = mf.route("books/shop/valid", int, retention="30d")
 LEDGER = mf.route("books/shop/ledger", int, retention="30d")
-BRIEF = mf.route("till/shop/brief", int, retention="1h")
+BRIEF = mf.route("till/shop/brief", int, retention="1m")
 OPTIONS = [{}, {"failover": True}, {"partitions": 2}]
 
 
@@ -87,7 +87,7 @@ async def test_an_edit_taints_an_open_window_whose_input_has_expired(simulated_m
     shop = Shop(simulated_mesh)
     till, books = await simulated_mesh.start("till", ("books", billing(2, BRIEF)))
     await shop.sell(till, (20, 10), (70, 100), route=BRIEF)
-    await simulated_mesh.advance("2h")
+    await simulated_mesh.advance("4m")
 
     books = await simulated_mesh.restart(books, billing(3, BRIEF))
     await simulated_mesh.advance(10)
@@ -123,7 +123,8 @@ async def test_an_edited_key_by_keeps_a_state_that_cannot_be_rebuilt(simulated_m
     shop = Shop(simulated_mesh)
     till, books = await simulated_mesh.start("till", ("books", counting(2, BRIEF)))
     await shop.sell(till, (1, 2), (2, 4), route=BRIEF)
-    await simulated_mesh.advance("2h")
+    await simulated_mesh.advance("4m")
+    assert not await books.history(BRIEF)
 
     books = await simulated_mesh.restart(books, counting(1, BRIEF))
     await shop.sell(till, (3, 6), route=BRIEF)
