@@ -294,6 +294,7 @@ impl Lookup {
     /// Remove the earlier version of a revision, unless the revision takes its place in the row with a key.
     fn withdraw(&mut self, revision: &Item, replaces: Option<&Key>, out: &mut Out) {
         let own = self.by.is_empty().then(|| self.key(revision));
+        self.table.remove_hidden(own.as_ref(), revision);
         let found = self.table.find(own.as_ref(), revision);
         let Some(key) = found
             .map(|it| self.key(it))

@@ -14,7 +14,8 @@ const VERSIONS_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct StoredVersions {
-    rows: HashMap<Key, BTreeMap<i64, Item>>,
+    /// By their times, and then in the order of the store.
+    rows: HashMap<Key, BTreeMap<(i64, usize), Item>>,
     count: usize,
     ids: HashSet<EventId>,
     /// Those that the replay has passed.
@@ -27,23 +28,23 @@ impl StoredVersions {
         self.rows.is_empty()
     }
 
-    /// Add a version. It replaces one with the same time.
+    /// Add a version. It hides those with the same time.
     pub(super) fn insert(&mut self, key: Key, item: Item) {
         self.count += 1;
         if self.count > VERSIONS_MAX {
             (self.rows, self.ids) = Default::default();
         } else {
             self.ids.insert(item.id);
-            self.rows.entry(key).or_default().insert(item.time, item);
+            let versions = self.rows.entry(key).or_default();
+            versions.insert((item.time, self.count), item);
         }
     }
 
     /// Remove the version that has the id and the time of an item.
     pub(super) fn remove(&mut self, like: &Item) {
         for versions in self.rows.values_mut() {
-            if versions.get(&like.time).is_some_and(|it| it.id == like.id) {
-                versions.remove(&like.time);
-            }
+            let same_time = (like.time, 0)..=(like.time, usize::MAX);
+            (versions.extract_if(same_time, |_, it| it.id == like.id)).for_each(drop);
         }
     }
 
@@ -66,9 +67,10 @@ impl StoredVersions {
     #[inline]
     pub(super) fn at(&self, key: &Key, time: i64) -> Option<Version<'_>> {
         let versions = self.rows.get(key)?;
-        match versions.range(..=time).next_back() {
+        let last_until = |time| versions.range(..=(time, usize::MAX)).next_back();
+        match last_until(time) {
             Some((_, item)) => Some(Version::Found(item)),
-            None => versions.values().next().map(Version::Later),
+            None => last_until(versions.keys().next()?.0).map(|(_, item)| Version::Later(item)),
         }
     }
 }

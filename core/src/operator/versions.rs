@@ -2,6 +2,8 @@
 //!
 //! A version applies from its event time until that of the next one. It is kept as long as there is room, because
 //! nothing limits how old the next item is. An item whose version is gone finds no other in its place.
+//!
+//! Of several versions with the same key and time, the last one applies. It **hides** the others until it is withdrawn.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +12,7 @@ use super::sorted::Sorted;
 use super::{Item, Out, Table};
 
 use crate::gap::{Scope, TIMES};
+use crate::hash::digest;
 use crate::key::{covering, covers, is_pair};
 
 /// Maximum number of keys for which it is remembered that they had no row.
@@ -17,6 +20,20 @@ const MISSED_MAX: usize = 4096;
 
 /// The number of a key, and the time from which a version applies.
 type Place = (u64, i64);
+
+/// Hidden versions have numbers from this one on, and their order in place of a time.
+const HIDDEN: u64 = 1 << 63;
+
+/// Return the number of the hidden versions of a key and a time.
+fn hidden_number(key: &Key, time: i64) -> u64 {
+    let key = key.as_deref().map_or(&[u8::MAX][..], str::as_bytes);
+    HIDDEN | digest(&[&time.to_be_bytes(), key])
+}
+
+/// Whether a version has the id and the time of an item. A connection to the port of an actor gives it another id.
+fn is_like(version: &Item, like: &Item) -> bool {
+    version.time == like.time && (version.id == like.id || version.cause == Some(like.id))
+}
 
 /// The keys of some items, and their first and last time.
 pub(super) type Uses = (Scope, (i64, i64));
@@ -107,6 +124,16 @@ impl Versions {
         out: &mut Out,
     ) {
         self.rows.charge(key, item, out);
+        if let Some(Version::Found(old)) = self.at(key, since)
+            && old.time == since
+            && !is_like(old, item)
+        {
+            let old = old.clone();
+            self.remove_hidden(Some(key), item);
+            *counter += 1;
+            let place = (hidden_number(key, since), counter.cast_signed());
+            self.keep(key, place, old, *counter, out);
+        }
         let fresh = || Row {
             item: item.clone(),
             since,
@@ -128,9 +155,14 @@ impl Versions {
         if row.number == 0 {
             row.number = *counter;
         }
-        let (place, now) = ((row.number, older.0), out.storage_time());
-        self.earlier.insert(place, older.1);
-        self.queue.insert(*counter, (key.clone(), place, now));
+        let place = (row.number, older.0);
+        self.keep(key, place, older.1, *counter, out);
+    }
+
+    /// Keep an earlier or hidden version while there is room.
+    fn keep(&mut self, key: &Key, place: Place, item: Item, order: u64, out: &Out) {
+        self.earlier.insert(place, item);
+        (self.queue).insert(order, (key.clone(), place, out.storage_time()));
         for _ in 0..2 {
             if self.queue.len() > self.earlier_max {
                 self.remove_oldest();
@@ -247,9 +279,7 @@ impl Versions {
     ///
     /// * `key`: that of its row, if that is known
     pub(super) fn find(&self, key: Option<&Key>, like: &Item) -> Option<&Item> {
-        // A connection to the port of an actor gives the version another id.
-        let is_same =
-            |it: &&Item| it.time == like.time && (it.id == like.id || it.cause == Some(like.id));
+        let is_same = |it: &&Item| is_like(it, like);
         if let Some(key) = key {
             let Version::Found(found) = self.at(key, like.time)? else {
                 return None;
@@ -257,13 +287,44 @@ impl Versions {
             return Some(found).filter(is_same);
         }
         let newest = self.rows.iter().map(|(_, entry)| &entry.state.item);
-        (newest.chain(self.earlier.range(..).map(|(_, item)| item))).find(is_same)
+        let earlier = self.earlier.range(..(HIDDEN, i64::MIN));
+        (newest.chain(earlier.map(|(_, item)| item))).find(is_same)
+    }
+
+    /// Like `find`, for a hidden version, which it removes.
+    pub(super) fn remove_hidden(&mut self, key: Option<&Key>, like: &Item) {
+        let number = key.map(|key| hidden_number(key, like.time));
+        let all = (number.unwrap_or(HIDDEN), i64::MIN)..=(number.unwrap_or(u64::MAX), i64::MAX);
+        let found = self.earlier.range(all).find(|(_, it)| is_like(it, like));
+        if let Some((place, _)) = found {
+            self.earlier.remove(&place);
+        }
+    }
+
+    /// Let the last hidden version of a key and a time apply again. Returns whether there is one.
+    fn reveal(&mut self, key: &Key, time: i64) -> bool {
+        let number = hidden_number(key, time);
+        let all = (number, i64::MIN)..=(number, i64::MAX);
+        let last = self.earlier.range(all).next_back().map(|(place, _)| place);
+        let item = last.and_then(|place| self.earlier.remove(&place));
+        let (Some(item), Some(entry)) = (item, self.rows.get_mut(key)) else {
+            return false;
+        };
+        if entry.state.since == time {
+            entry.state.item = item;
+        } else {
+            self.earlier.insert((entry.state.number, time), item);
+        }
+        true
     }
 
     /// Remove the version of a key with a time, and return the items that may have used it.
     pub(super) fn remove(&mut self, key: &Key, time: i64, by_own_key: bool) -> Option<Uses> {
         let row = self.rows.get(key)?.state.clone();
         let uses = (row.lookups.as_ref()).and_then(|it| self.uses(it, key, time, by_own_key));
+        if self.reveal(key, time) {
+            return uses;
+        }
         let all = (row.number, i64::MIN)..=(row.number, i64::MAX);
         let previous = self.earlier.range(all).next_back().map(|(place, _)| place);
         if row.since != time {

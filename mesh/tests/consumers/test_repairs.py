@@ -231,6 +231,26 @@ async def test_a_late_or_corrected_price_corrects_the_bills(simulated_mesh: Simu
     assert await shop.warnings() == []
 
 
+async def test_a_price_applies_again_if_another_with_its_time_is_withdrawn(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        node.pipe(SALES).lookup_join(PRICES, lambda count, price: count * price).into(MINUTES, name="bills")
+
+    till, market, books = await simulated_mesh.start("till", "market", ("books", app_of(declare)))
+    _, _, hidden, last = await shop.sell(market, (0, 1), (10, 2), (10, 3), (10, 4), route=PRICES)
+    await shop.sell(till, (20, 10))
+    assert await shop.rows(books) == {20: 40}
+
+    await market.withdraw(PRICES, hidden.id)
+    await market.withdraw(PRICES, last.id)
+    await simulated_mesh.advance(5)
+    await shop.sell(till, (30, 100))
+    assert await shop.rows(books) == {20: 20, 30: 200}
+
+
 async def test_a_withdrawn_price_taints_the_later_totals_of_a_scan(simulated_mesh: SimulatedMesh) -> None:
     shop = Shop(simulated_mesh)
 
