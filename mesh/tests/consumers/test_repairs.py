@@ -144,6 +144,38 @@ async def test_a_handler_gets_one_right_result_of_a_window_that_was_corrected_wh
     assert await shop.warnings() == []
 
 
+async def test_new_readers_get_no_provisional_update_of_a_withdrawn_result(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop = Shop(simulated_mesh)
+    seen = []
+
+    def books_app(node: mf.Node) -> None:
+        node.pipe(SALES).tumbling_window("1m", aggregate=mf.sum_(), update_every="1s").into(
+            MINUTES, name="sums"
+        )
+
+    def office(node: mf.Node) -> None:
+        @node.on(MINUTES, provisional=True, corrections=True)
+        async def show(event: mf.Event[int]) -> None:
+            seen.append(event.value)
+
+        node.pipe(MINUTES).map(abs).into(ROLLUPS, name="copy")
+
+    till, books = await simulated_mesh.start("till", ("books", app_of(books_app)))
+    (only,) = await shop.sell(till, (20, 10))
+    assert [(event.value, event.provisional) for event in await books.history(MINUTES)] == [(10, True)]
+    await shop.sell(till, (70, 4))
+    await till.withdraw(SALES, only.id)
+    await simulated_mesh.advance(5)
+
+    await simulated_mesh.start(("office", app_of(office)))
+    await simulated_mesh.advance(5)
+
+    assert seen == [4]
+    assert [event.value for event in await books.history(ROLLUPS)] == [4]
+
+
 async def test_a_new_pipeline_starts_with_the_current_readings(simulated_mesh: SimulatedMesh) -> None:
     shop = Shop(simulated_mesh)
     till = await simulated_mesh.start("till")

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
+from meshfold_core.model.results import ResultKey, result_key
 from meshfold_core.model.route import Route
 from meshfold_native import GraphBase, correction_indices, publish_withdrawal
 
@@ -21,6 +22,7 @@ __all__ = (
     "last_versions",
     "publish_version",
     "reading_of",
+    "withdrawn_results",
 )
 
 #: The first format level that has corrections and reading ids.
@@ -57,12 +59,18 @@ def is_newer_version(event: Event[Any], known: Event[Any]) -> bool:
     )
 
 
+def withdrawn_results(corrections: Iterable[Event[Any]]) -> set[ResultKey]:
+    """Return the results whose provisional updates no final event follows, once these are applied."""
+    return {result_key(event) for event in corrections if event.withdrawn and event.result_id is not None}
+
+
 class CurrentVersions:
     """The newest of some corrections, for each reading or result."""
 
     def __init__(self, events: Iterable[Event[Any]] = ()) -> None:
         self._newest: dict[tuple[str, FullKey, int], Event[Any]] = {}
         self._times: set[int] = set()
+        self._withdrawn: set[ResultKey] = set()
         self.add(list(events))
 
     def __len__(self) -> int:
@@ -70,7 +78,9 @@ class CurrentVersions:
 
     def add(self, events: list[Event[Any]]) -> None:
         """Add the corrections among some events."""
-        for event in map(events.__getitem__, correction_indices(events)):
+        corrections = [events[at] for at in correction_indices(events)]
+        self._withdrawn |= withdrawn_results(corrections)
+        for event in corrections:
             known = self._newest.get(reading := reading_of(event))
             if known is None or is_newer_version(event, known):
                 self._newest[reading] = event
@@ -80,10 +90,14 @@ class CurrentVersions:
         """Return the newest correction of the same reading or result, if there is one."""
         return self._newest.get(reading_of(event)) if event.time in self._times else None
 
+    def is_withdrawn_update(self, event: Event[Any]) -> bool:
+        """Return whether an event is a provisional update of a result that was withdrawn."""
+        return event.provisional and result_key(event) in self._withdrawn
+
     def is_current(self, event: Event[Any]) -> bool:
         """Return whether an event belongs to the content. A correction that was not added does not."""
         if (newest := self.newest(event)) is None:
-            return not event.is_correction
+            return not (event.is_correction or self.is_withdrawn_update(event))
         return not event.withdrawn and event.id == newest.id
 
     def select[T](self, events: list[Event[T]]) -> list[Event[T]]:

@@ -14,8 +14,9 @@ from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
+from meshfold_core.model.results import ResultKey, result_key
 from meshfold_core.model.route import Route
-from meshfold_core.model.versions import CORRECTIONS_LEVEL, reading_of
+from meshfold_core.model.versions import CORRECTIONS_LEVEL, reading_of, withdrawn_results
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable.durable_log import DurableLog
@@ -121,6 +122,8 @@ class VersionFilter:
         self._until_ns: int | None = None
         #: for the id of each correction in the backlog: whether the reader gets it, if it is current
         self._backlog: dict[str, bool] = {}
+        #: the results that the backlog withdraws
+        self._withdrawn: set[ResultKey] = set()
 
     def learn(self, corrections: Iterable[Event[Any]]) -> None:
         """Drop the versions before these from now on."""
@@ -133,6 +136,7 @@ class VersionFilter:
         """Pass the current ones of these corrections in place of their earlier versions."""
         self.learn(corrections)
         self._backlog = {event.id: with_withdrawals or not event.withdrawn for event in corrections}
+        self._withdrawn = withdrawn_results(corrections)
 
     @property
     def is_empty(self) -> bool:
@@ -143,6 +147,8 @@ class VersionFilter:
         """Return whether a newer version is known."""
         if self._until_ns is None or event.time > self._until_ns:
             return False
+        if event.provisional and result_key(event) in self._withdrawn:
+            return True
         newest = self._newest.get(reading_of(event))
         return newest is not None and (event.version, event.id) < newest
 

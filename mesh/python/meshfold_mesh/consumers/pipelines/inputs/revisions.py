@@ -101,6 +101,8 @@ class InputRevisions:
 
 def _current(backlog: CurrentVersions, event: Event[Any], *, is_usable: bool) -> list[Event[Any]]:
     """Return what the graph gets of an event in a backlog, or else the event that invalidates results."""
+    if backlog.is_withdrawn_update(event):
+        return []
     newest = backlog.newest(event)
     if newest is not None and (event.version, event.id) < (newest.version, newest.id):
         return []
