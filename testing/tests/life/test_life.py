@@ -52,6 +52,7 @@ def test_clean_stops_repeat_no_call_of_a_handler() -> None:
     check(Life(1, actions=("handlers_publish_during_clean_stops",)))
 
 
+@pytest.mark.soak_variants
 @pytest.mark.seeds([11], new=60)
 def test_the_advice_of_status_repairs_or_explains_every_bill(seed: int) -> None:
     check(Life(seed, actions=("meters_are_billed_despite_incidents",)))
