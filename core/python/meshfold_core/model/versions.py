@@ -60,7 +60,7 @@ def is_newer_version(event: Event[Any], known: Event[Any]) -> bool:
 
 
 def withdrawn_results(corrections: Iterable[Event[Any]]) -> set[ResultKey]:
-    """Return the results whose provisional updates no final event follows, once these are applied."""
+    """Return the keys of the window results that these corrections withdraw."""
     return {result_key(event) for event in corrections if event.withdrawn and event.result_id is not None}
 
 
