@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import meshfold as mf
 from meshfold_core.kernel.determinism import LogClock
-from meshfold_core.model.versions import CurrentVersions, last_versions
+from meshfold_core.model.versions import CurrentVersions, in_first_order, last_versions
 from meshfold_mesh.consumers.pipelines.corrections.repair import OF_OWN_KEYS, StoredRange
 from meshfold_mesh.consumers.ranges import FIRST_NS, Range, joined_key, key_text
 from meshfold_mesh.protocol.supersessions import NEVER
@@ -112,7 +112,8 @@ class Snapshot(NamedTuple):
 
     async def read_input(self, route: mf.Route[Any], selected: Range) -> StoredRange:
         entries = self.store.of(route, self.offset)
-        events = _current(self._inputs(entries, selected))
+        versions = self._inputs(entries, selected)
+        events = in_first_order(_current(versions), versions)
         unread = self._inputs(self.store.of(route)[len(entries) :], selected)
         found = [
             own for own in _by_producer(entries, self.applied) if selected.overlaps(Range.of_gap(own[1]))

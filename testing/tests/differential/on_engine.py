@@ -15,6 +15,7 @@ from meshfold_core.kernel.determinism import LogClock
 from meshfold_core.model.versions import WITHDRAWN, CurrentVersions, publish_version
 from meshfold_core.operators.graph_state import GraphState, capture_state, restore_state
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.gap_records import is_unstored
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns
 from meshfold_mesh.consumers.pipelines.corrections.repair import RepairPlan, repair
 from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
@@ -73,8 +74,6 @@ COMMIT_NS_MAX: Final = DAY_S * SECOND
 #: A writer reports this long after an event, and then at doubling intervals up to the maximum.
 QUIET_NS: Final = QUIET_S * SECOND
 INTERVAL_NS_MAX: Final = 180 * SECOND
-#: Only a task knows of the gaps with these causes.
-UNSTORED: Final = ("offline", "behind", "retired", "lost", "repeat")
 #: After so many checkpoints without new input, repairs must have ended.
 COMMITS_MAX: Final = 2000
 
@@ -510,7 +509,7 @@ class Task:
         doubtful = [
             Range.of_gap(gap)._replace(keys=Keys("device", device) if device else Keys("all"))
             for (tag, *_), gap in self._gaps.items()
-            if gap.cause in UNSTORED and not gap.is_filled and self._wiring.has_stateful_stages
+            if is_unstored(gap.cause, gap.since_ns) and not gap.is_filled and self._wiring.has_stateful_stages
             for device in [split_key(gap.key)[0] or self._store.devices.get(tag)]
         ]
         if (plan := repairs.begin(doubtful)) is not None:

@@ -5,6 +5,7 @@ timestamp, so the order of arrival does not matter.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 from meshfold_core.model.event import Event
@@ -18,6 +19,7 @@ __all__ = (
     "WITHDRAWN",
     "CurrentVersions",
     "first_id",
+    "in_first_order",
     "is_newer_version",
     "last_versions",
     "publish_version",
@@ -103,6 +105,17 @@ class CurrentVersions:
     def select[T](self, events: list[Event[T]]) -> list[Event[T]]:
         """Return the current ones of some events."""
         return list(filter(self.is_current, events)) if self or correction_indices(events) else events
+
+
+def in_first_order[T](current: Iterable[Event[T]], stored: list[Event[T]]) -> list[Event[T]]:
+    """Sort events by when they were published. A replacement takes the place of its first version.
+
+    :param stored: all their versions, in the order of the store
+    """
+    if not correction_indices(stored):
+        return sorted(current, key=attrgetter("ingest_time"))
+    places = {event.id: (event.ingest_time, at) for at, event in enumerate(stored)}
+    return sorted(current, key=lambda own: places.get(first_id(own)) or (own.ingest_time, len(stored)))
 
 
 def last_versions[T](events: Sequence[Event[T]]) -> Sequence[Event[T]]:

@@ -20,7 +20,7 @@ from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.protocol.gaps import DENIED, ROWS_MAX, GapRow, TaskGaps
 from meshfold_native import Gap
 
-__all__ = ("LATE", "Finding", "GapRecords", "GapRecordsOfLevel3", "Uncorrected")
+__all__ = ("LATE", "Finding", "GapRecords", "GapRecordsOfLevel3", "Uncorrected", "is_unstored")
 
 #: Beyond so many records, the older half is merged.
 RECORDS_MAX: Final = ROWS_MAX
@@ -30,14 +30,16 @@ _KEPT: Final = "kept"
 #: A stage finds these gaps when it gets the events, too late for their results.
 LATE: Final = ("late", "late_version")
 
-#: Only the task knows of these gaps.
-_UNSTORED: Final = ("offline", "behind", "retired", "lost", "repeat")
-
 #: Why a result stays wrong: its input is gone, its period is closed, or an earlier version has computed it.
 type Uncorrected = Literal["kept", "closed", "redeployed"]
 #: `stored`: the task has read the events, but too late for their results. `missing`: it has not got them.
 #: `repeated`: a rewind, here or upstream, has found the gap in events that the task had already read.
 Finding = Literal["stored", "missing", "repeated"]
+
+
+def is_unstored(cause: str, since_ns: int | None) -> bool:
+    """Return whether only the task knows of a gap. For a break in positions, the store also has the start."""
+    return cause in ("offline", "behind", "retired", "repeat") or (cause == "lost" and bool(since_ns))
 
 
 class _RecordOfLevel3(msgspec.Struct, array_like=True):
@@ -344,7 +346,7 @@ class GapRecords(msgspec.Struct, array_like=True):
                 own.until_ns,
             )
             for own in self.records.values()
-            if own.cause in _UNSTORED and own.state != "filled"
+            if is_unstored(own.cause, own.since_ns) and own.state != "filled"
         ]
 
     def accept(self, is_selected: Callable[[str], bool]) -> bool:

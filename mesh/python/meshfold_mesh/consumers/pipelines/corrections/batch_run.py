@@ -59,7 +59,7 @@ type _Dated = tuple[int, Route[Any], Event[Any]]
 class StoredInput(NamedTuple):
     """A range of a route."""
 
-    #: its current content, in any order. Provisional results may be among them
+    #: its current content, whose order decides between equal times. Provisional results may be among them
     events: list[Event[Any]]
     #: also its outages
     gaps: list[Gap]
@@ -133,7 +133,7 @@ class BatchRun:
                 fix="shorten the retention of the table",
                 item=route.text,
             )
-        preload_table(self.graph, route, sorted(table.events, key=attrgetter("time", "ingest_time")))
+        preload_table(self.graph, route, sorted(table.events, key=attrgetter("time")))
         for gap in table.gaps:
             self.add_gap(route, gap)
 
@@ -157,7 +157,7 @@ class BatchRun:
         dated = [
             (event.time, route, event)
             for route, stored in inputs
-            for event in sorted(stored.events, key=attrgetter("ingest_time"))
+            for event in stored.events
             if not event.provisional
         ]
         dated.sort(key=lambda row: row[0])

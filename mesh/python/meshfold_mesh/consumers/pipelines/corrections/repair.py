@@ -50,6 +50,7 @@ type _Writer = tuple[Route[Any], bytes]
 class StoredRange(NamedTuple):
     """The current content of a range."""
 
+    #: those of an input are in the order in which their first versions were published
     events: list[Event[Any]]
     #: the gaps that the task also had when it read the range
     gaps: Sequence[Gap] = ()
@@ -163,8 +164,8 @@ class RepairOutcome:
     failures: Sequence[tuple[Event[Any], str]] = ()
     #: whether it has corrected all that it has read, and no stage has dropped any of that
     is_complete: bool = False
-    #: For the readers of the output: the `StoredRange.omissions` that are filled, and where results that it
-    #: cannot recompute may be missing. Each has its source, or None for all.
+    #: For the readers of the output: the `StoredRange.omissions` that it has filled or shortened, and where
+    #: results that it cannot recompute may be missing. Each has its source, or None for all.
     gaps: list[tuple[int | None, Gap]] = field(default_factory=list[tuple[int | None, Gap]])
     #: if it only taints: the time of the last result that a stage may still hold with a wrong value
     held_ns: int = FIRST_NS
@@ -242,8 +243,8 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     is_left = outcome.closed or outcome.kept or outcome.unknown or outcome.may_return
     outcome.is_complete = not (is_left or any(gap.cause == "dropped" for gap in recomputed.gaps))
     for source, gap in () if is_left else stored.omissions:
-        if _is_filled(gap, plan, recomputed):
-            outcome.gaps.append((source, _filled(gap)))
+        if (rest := _rest_of(gap, plan, recomputed)) is not None:
+            outcome.gaps.append((source, rest))
     if added := [own.event for own in outcome.changes if own.kind == "addition"]:
         since_ns = min(event.time if event.window_start is None else event.window_start for event in added)
         selected = recomputed.covered._replace(since_ns=since_ns)
@@ -354,16 +355,23 @@ async def _by_unrelated_writers(
     return groups
 
 
-def _filled(gap: Gap) -> Gap:
-    return Gap(gap.cause, gap.since_ns, gap.until_ns, scope=gap.scope, key=gap.key, id=gap.id, is_filled=True)
-
-
-def _is_filled(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> bool:
-    """Return whether a repair has recomputed all results of a gap, and has not found it again."""
+def _rest_of(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> Gap | None:
+    """Return what is left of a gap, if a repair has recomputed its start and has not found it again there."""
     own = Range.of_gap(gap)
-    is_covered = any(other.union(own) == other for other in plan.ranges)
-    is_final = own.until_ns <= min(recomputed.covered.until_ns, plan.final.latest_ns)
-    return is_covered and is_final and not any(own.overlaps(Range.of_gap(other)) for other in recomputed.gaps)
+    is_final = own.until_ns <= plan.final.latest_ns
+    final_ns = own.until_ns if is_final else plan.final.least_of(own.keys)
+    done = own._replace(until_ns=min(final_ns, recomputed.covered.until_ns))
+    if (
+        done.until_ns < done.since_ns
+        or not any(other.union(done) == other for other in plan.ranges)
+        or any(done.overlaps(Range.of_gap(other)) for other in recomputed.gaps)
+    ):
+        return None
+    is_filled = done == own
+    since_ns = gap.since_ns if is_filled else done.until_ns + 1
+    return Gap(
+        gap.cause, since_ns, gap.until_ns, scope=gap.scope, key=gap.key, id=gap.id, is_filled=is_filled
+    )
 
 
 def _decide(

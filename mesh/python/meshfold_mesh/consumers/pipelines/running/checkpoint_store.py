@@ -9,6 +9,7 @@ from meshfold_core.history.gap import Gap as HistoryGap
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_core.model.versions import in_first_order
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.pipelines.corrections.repair import OF_OWN_KEYS, StoredRange
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
@@ -155,6 +156,7 @@ class CheckpointStore:
         await poll_until(lambda: all(rows.is_local or rows.sent >= last for rows, last in own.items()))
         start_ns = 0 if route in state.spec.table_inputs else self._start_ns
         skipped: list[Event[Any]] = []
+        versions: list[Event[Any]] = []
         is_open = False
 
         def select(batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
@@ -167,10 +169,11 @@ class CheckpointStore:
                 count = len(events)
                 events = [event for event in events if event.seq not in unread or event.is_revision]
                 is_open |= len(events) < count
+            versions.extend(events)
             return events
 
         stored = await self._read(route, selected, select)
-        events = await self._of_partition(stored.events)
+        events = await self._of_partition(in_first_order(stored.events, versions))
         if times_ns := state.commands.gaps.dropped_times():
             self.dropped += (event for event in events if event.time in times_ns)
         failed = {letter.id for letter in state.dead.find([own.id for own in events])} if state.dead else ()
