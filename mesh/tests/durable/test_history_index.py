@@ -1,6 +1,7 @@
 """Indexed queries return what a full scan does, and fetch little more than they return."""
 
 import gc
+import itertools
 import random
 from collections.abc import Awaitable, Iterable
 from typing import Any
@@ -367,6 +368,27 @@ async def test_the_latest_value_of_one_key_keeps_no_others(simulated_mesh: Simul
         for key in ("item-3", "item-7"):
             assert ids((await lab.latest(stock, key=key)).values()) == [everything[key].id]
     assert kept.call_count == 2
+
+
+@pytest.mark.parametrize("retention", [None, "1h"])
+async def test_the_latest_value_of_one_key_needs_one_part_of_the_snapshot(
+    simulated_mesh: SimulatedMesh, retention: str | None
+) -> None:
+    stock = mf.route("plant/machines/notes", bytes, latest=True, retention=retention)
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    keys = [f"item-{number}" for number in range(600)]
+    for key, device in itertools.product(keys, ("left", "right")):
+        plant.publish(stock, random.randbytes(5000), key=key, device=device)
+    await simulated_mesh.advance(120)
+    await plant.publish(stock, b"new", key="item-7", device="left", until="broker")
+    for key in keys[100:160]:
+        await plant.publish(stock, random.randbytes(5000), key=key, device="left", until="broker")
+    everything, all_bytes = await fetched(simulated_mesh, lab.latest(stock))
+    for key in ("item-3", "item-7", "item-120", "unknown"):
+        found, size_bytes = await fetched(simulated_mesh, lab.latest(stock, key=key))
+        assert ids(found.values()) == ids(event for event in everything.values() if event.key == key)
+        assert len(found) == (0 if key == "unknown" else 2)
+        assert size_bytes < all_bytes / 4
 
 
 def live_events() -> int:

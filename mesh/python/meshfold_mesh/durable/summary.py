@@ -91,6 +91,8 @@ class BlockSummary(_SummaryOfLevel3):
     intervals: Annotated[list[tuple[Int64, Int64]], msgspec.Meta(max_length=INTERVALS_MAX)] = []
     #: inclusive bounds that contain the event times of all corrections
     corrections: Annotated[list[tuple[Int64, Int64]], msgspec.Meta(max_length=INTERVALS_MAX)] = []
+    #: inclusive bounds of the `key_hash` of the values in its snapshots, without their devices
+    snapshot_keys: tuple[_Tag, _Tag] | None = (bytes(HASH_BYTES), b"\xff" * HASH_BYTES)
 
 
 SUMMARY: Final = VersionedCodec(

@@ -24,6 +24,7 @@ from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.latest_table import LatestTable
+from meshfold_mesh.durable.reading.log_reader import LogReader
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.durable.writing.snapshots import load_values
 from meshfold_mesh.member.refusals import Refusals
@@ -149,13 +150,28 @@ class Scanner:
         self, route: Route[Any], state: RouteState, key: str | None = None
     ) -> Iterable[Batch]:
         """Return the values of a route with `latest=True`, from its last snapshot and the later events."""
-        async with self.log.follow([route]) as reader:
-            reader.entries.skip_to(state.compacted)
-            await reader.entries.open()
+        async with await self._values_reader(route, state, key) as reader:
             tables = defaultdict[str, LatestTable](lambda: LatestTable(reader.offset, key))
             await load_values(self.refusals, self.log, reader, tables, self.on_progress)
         self.on_progress()
         return (value.batch() for value in tables[route.address])
+
+    async def _values_reader(self, route: Route[Any], state: RouteState, key: str | None) -> LogReader:
+        # Any entry can have the fencing token that voids later ones.
+        if key is not None and not state.token:
+            index = RouteIndex(self.log, route, {route.address: state})
+            await index.load(self.on_progress)
+            blocks = [block for block in index.blocks if block.summary.last_seq > state.replaced_seq]
+            with_events = [block for block in blocks if block.summary.events]
+            await index.load_keys(with_events, self.on_progress)
+            wanted = [block for block in blocks if Selection(key=key).may_have_value(block.summary)]
+            if len(wanted) < len(blocks):
+                plan = index.plan(wanted).after(state.replaced_seq)
+                entries = self.log.readers.ranges(route, plan.ranges, index.generation, accepts=plan.accepts)
+                return LogReader(self.log.batches(entries, [route], ReaderOffset(), _DEFAULTS), None)
+        reader = self.log.follow([route])
+        reader.entries.skip_to(state.compacted)
+        return reader
 
     @contextlib.contextmanager
     def rejecting_malformed(self, batch: Batch, settings: ReaderSettings = _DEFAULTS) -> Generator[None]:

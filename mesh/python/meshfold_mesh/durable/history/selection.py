@@ -41,6 +41,12 @@ class Selection(NamedTuple):
         """Return whether a correction of a block may be selected."""
         return any(self.overlaps(*times) for times in summary.corrections) and self._may_have_parts(summary)
 
+    def may_have_value(self, summary: BlockSummary) -> bool:
+        """Return whether an event of a block, or a value of its snapshots, may have the key."""
+        bounds = summary.snapshot_keys
+        is_in_snapshot = bounds is not None and bounds[0] <= key_hash(self.key) <= bounds[1]
+        return is_in_snapshot or (bool(summary.events) and self._may_have_parts(summary))
+
     def _may_have_parts(self, summary: BlockSummary) -> bool:
         if summary.keys is None:
             return True

@@ -26,6 +26,7 @@ from meshfold_mesh.delivery.reader_findings import NO_FINDINGS, ReaderFindings
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold_mesh.durable.latest_order import EventRank, capped_hlc, fencing_token
 from meshfold_mesh.durable.offset import ReaderOffset
+from meshfold_mesh.durable.summary import key_hash
 from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import (
     batch_corrections,
@@ -38,7 +39,15 @@ from meshfold_native import (
 )
 from meshfold_security.stamps import NO_STAMP, Stamp
 
-__all__ = ("FENCE", "SNAPSHOT_PART", "LatestTable", "LatestValue", "SnapshotPart")
+__all__ = (
+    "FENCE",
+    "PART_BYTES",
+    "SNAPSHOT_PART",
+    "LatestTable",
+    "LatestValue",
+    "SnapshotPart",
+    "snapshot_order",
+)
 
 _PAYLOADS: Final = Codec("log.snapshot_payloads", list[bytes])
 
@@ -91,6 +100,11 @@ class SnapshotPart(msgspec.Struct, array_like=True):
 
 
 SNAPSHOT_PART: Final = Codec("log.snapshot_part", SnapshotPart)
+
+
+def snapshot_order(full_key: str | None) -> bytes:
+    """Return what a snapshot is sorted by, so that the values of a key are adjacent for all devices."""
+    return key_hash(split_key(full_key)[1])
 
 
 #: A snapshot without parts. It has no values, and only shows the token of a new leader.
@@ -354,7 +368,9 @@ class LatestTable:
             self._keys = {key: value for key, value in self._keys.items() if value[0].entry_token >= token}
         parts = self._parts.setdefault(part.snapshot, set())
         parts.add(part.index)
-        if len(parts) == part.count:
+        # A query for one key skips the parts without it.
+        has_key = self._key is not None and bool(values) and values[-1].key != part.rows[-1].key
+        if len(parts) == part.count or has_key:
             self._offset.merge(offset)
 
     def snapshot(self) -> list[Sections]:
@@ -366,6 +382,7 @@ class LatestTable:
         values = [LatestValue(*value) for value in self._keys.values()]
         # A correction has a row of its own, after that of its first version.
         values += [value.correction for value in values if value.correction is not None]
+        values.sort(key=lambda value: snapshot_order(value.key))
         for frame, (key, seq, meta, payload, _, _), _ in values:
             more = ROW_BYTES + len(key or "") + len(meta) + len(payload) + len(frame.batch.seed)
             if size and size + more > PART_BYTES:

@@ -7,6 +7,7 @@ import msgspec
 
 from meshfold_mesh.durable.entry import PROGRESS_SCHEMA, SNAPSHOT_SCHEMA, EntryHeader, has_gaps
 from meshfold_mesh.durable.ranges import coalesce, union
+from meshfold_mesh.durable.reading.latest_table import SNAPSHOT_PART, snapshot_order
 from meshfold_mesh.durable.summary import INTERVALS_MAX, BlockEvents, BlockSummary, key_hash
 from meshfold_native import (
     batch_corrections,
@@ -31,6 +32,7 @@ class BlockBuilder:
 
     def __init__(self, summary: BlockSummary) -> None:
         self.summary = summary
+        summary.snapshot_keys = None
         self.keys: set[str | None] = set()
         self._intervals: list[tuple[int, int]] = []
         self._corrections: list[tuple[int, int]] = []
@@ -44,6 +46,10 @@ class BlockBuilder:
         """Add a batch with its metadata section. Raises `DecodeError` if that is malformed."""
         if has_gaps(header):
             self._add_gaps(EntryHeader.unwrap(section)[1])
+        if header.schema_id == SNAPSHOT_SCHEMA:
+            rows = SNAPSHOT_PART.decode(EntryHeader.unwrap(section)[1]).rows
+            if hashes := [*(self.summary.snapshot_keys or ()), *(snapshot_order(row.key) for row in rows)]:
+                self.summary.snapshot_keys = min(hashes), max(hashes)
         if header.schema_id in (PROGRESS_SCHEMA, SNAPSHOT_SCHEMA):
             return
         envelope, meta = EntryHeader.unwrap(section)

@@ -42,7 +42,7 @@ class EntryWriter:
         log: DurableLog,
         route: Route[Any],
         outbox: Outbox,
-        indexer: RouteIndexer | None,
+        indexer: RouteIndexer,
         announcements: Announcements | None,
     ) -> None:
         self._log = log
@@ -132,7 +132,7 @@ class EntryWriter:
 
         # The index has to cover the gaps of a restore.
         indexed = [rows[0]._replace(events=0, frames=pack(before)), *rows] if before else rows
-        stored = await (store() if self._indexer is None else self._indexer.send(indexed, declared, store))
+        stored = await self._indexer.send(indexed, declared, store)
         self.entries += len(stored)
         if announcements is not None:
             sizes = sum(events for _, events in entries), sum(len(data) for data, _ in entries)

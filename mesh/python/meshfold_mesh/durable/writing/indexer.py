@@ -81,8 +81,8 @@ class RouteIndexer:
         self._scope = scope
         self._route = route
         self._block: _Block | None = None
-        #: the previous block, if the next one may start right after it
-        self._previous: _Block | None = None
+        #: the session and the summary of the previous block, if the next one may start right after it
+        self._previous: tuple[tuple[int, int], BlockSummary] | None = None
         self._total_bytes = 0
         self._in_flight = 0
         self._is_idle = asyncio.Event()
@@ -117,10 +117,11 @@ class RouteIndexer:
             block = self._block = _Block(
                 BlockSummary(declared.stream, declared.generation), declared, session
             )
-            previous = self._previous
-            if previous and (previous.session, previous.summary.generation) == (session, declared.generation):
-                block.summary.last_seq = previous.summary.last_seq
-                block.summary.first_seq = previous.summary.last_seq + 1
+            if self._previous is not None:
+                previous_session, previous = self._previous
+                if (previous_session, previous.generation) == (session, declared.generation):
+                    block.summary.last_seq = previous.last_seq
+                    block.summary.first_seq = previous.last_seq + 1
         if block.session != session:
             block.summary.generation = ""
         # After a takeover, a clone of this node may have stored entries in between.
@@ -150,7 +151,9 @@ class RouteIndexer:
         if (block := self._block) is None:
             return False
         size_bytes = max(BLOCK_BYTES_MIN, self._total_bytes // GROWTH, GROWTH * HASH_BYTES * len(block.keys))
-        is_full = block.size_bytes >= min(size_bytes, BLOCK_BYTES_MAX)
+        # A query for one key reads one part of a snapshot.
+        size_bytes_max = BLOCK_BYTES_MIN if block.summary.snapshot_keys else BLOCK_BYTES_MAX
+        is_full = block.size_bytes >= min(size_bytes, size_bytes_max)
         return is_full or not block.is_valid or len(block.summary.events) >= RANGES_MAX
 
     def _end_block(self) -> None:
@@ -158,7 +161,7 @@ class RouteIndexer:
         self._block = self._previous = None
         if block is not None and block.is_valid and block.size_bytes:
             self._total_bytes += block.size_bytes
-            self._previous = _Block(block.summary, block.declared, block.session)
+            self._previous = block.session, block.summary
             self._storing = self._scope.spawn("storing a summary", self._store(block))
 
     async def _store(self, block: _Block) -> None:

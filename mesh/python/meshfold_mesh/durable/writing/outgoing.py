@@ -174,6 +174,7 @@ class DurablePublisher(Publisher):
                 log=self._log,
                 route=self.route,
                 outbox=self.outbox,
+                sender=self._sender,
                 envelope=self._envelope,
                 retention=self.options.retention,
                 add=self._add_snapshot,

@@ -75,7 +75,7 @@ class OutboxSender:
         outbox: Outbox,
         declare: Callable[[], Awaitable[DeclareResponse]],
         evict: Callable[[], Awaitable[None]],
-        indexer: RouteIndexer | None,
+        indexer: RouteIndexer,
         announcements: Announcements | None,
     ) -> None:
         self._log = log

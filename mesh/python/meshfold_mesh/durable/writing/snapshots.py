@@ -20,8 +20,9 @@ from meshfold_mesh.durable.disk.outbox import Outbox
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import SNAPSHOT_SCHEMA, EntryHeader, Sections
 from meshfold_mesh.durable.latest_order import fencing_token
-from meshfold_mesh.durable.reading.latest_table import FENCE, LatestTable
+from meshfold_mesh.durable.reading.latest_table import FENCE, PART_BYTES, LatestTable
 from meshfold_mesh.durable.reading.log_reader import LogReader
+from meshfold_mesh.durable.writing.sender import OutboxSender
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import Retention
@@ -99,6 +100,7 @@ class SnapshotWriter:
         log: DurableLog,
         route: Route[Any],
         outbox: Outbox,
+        sender: OutboxSender,
         envelope: EntryHeader,
         retention: Retention,
         add: Callable[[list[list[bytes]]], Awaitable[None]],
@@ -109,6 +111,7 @@ class SnapshotWriter:
         self._log = log
         self._route = route
         self._outbox = outbox
+        self._sender = sender
         self._token = envelope.token
         self._retention = retention
         self._add = add
@@ -157,7 +160,10 @@ class SnapshotWriter:
                 source_key(self._route.addr.tag, run_key(me.graph.producer, me.graph.incarnation))
             )
             self._size_bytes = await self._queue(values.snapshot(), values.token, own.last if own else 0)
+            # Until then, each query also reads what a large snapshot replaces.
+            self._sender.is_urgent = self._size_bytes > PART_BYTES
             await self._confirmed()
+            self._sender.is_urgent = False
             last = log_reader.offset.stream_offset
             before_seq = (last.seq if has_history else log_reader.deduplicator.entry_seq) + 1
             if not await self._log.declarations.trim(

@@ -92,14 +92,15 @@ class RouteWriter:
         self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early)
         if options.delivery == HISTORY_AND_LATEST and rows.is_shared:
             self.outbox.compacted = 0
-        route_indexer = None if options.delivery == "latest" or route.local else indexer.of(route)
         self._local_index = LocalIndex(log, rows, route) if route.local else None
         self._reserve = DiskReserve(log.outboxes, self.outbox, route, self.retention) if route.local else None
         if self._reserve is not None:
             scope.defer(self._reserve.clear_warning)
         #: None if readers do not wait for this outbox
         self.announcements = (
-            None if route_indexer is None else Announcements(me, log, route, self.outbox, self.retention)
+            None
+            if options.delivery == "latest" or route.local
+            else Announcements(me, log, route, self.outbox, self.retention)
         )
         self.sender = OutboxSender(
             me=me,
@@ -108,7 +109,7 @@ class RouteWriter:
             outbox=self.outbox,
             declare=self.declare,
             evict=self._evict,
-            indexer=route_indexer,
+            indexer=indexer.of(route),
             announcements=self.announcements,
         )
         log.outboxes.backlogs.outboxes[self._owes_announcement] = None
