@@ -4,6 +4,7 @@ import gc
 import itertools
 import random
 from collections.abc import Awaitable, Iterable
+from time import time_ns as now_ns
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -48,10 +49,10 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(block_builder, "KEYS_MAX", 5)
 
 
-async def store(node: mf.Node, time: int, keys: list[str], size_bytes: int = 1000) -> None:
+async def store(node: mf.Node, time_ns: int, keys: list[str], size_bytes: int = 1000) -> None:
     bridge = node.bridge.share(NOTES)
     values = [random.randbytes(size_bytes) for _ in keys]
-    node.bridge.graph.publish_many(NOTES, values, times=[time] * len(keys), keys=keys)
+    node.bridge.graph.publish_many(NOTES, values, times=[time_ns] * len(keys), keys=keys)
     await bridge.reached("broker")
 
 
@@ -389,6 +390,59 @@ async def test_the_latest_value_of_one_key_needs_one_part_of_the_snapshot(
         assert ids(found.values()) == ids(event for event in everything.values() if event.key == key)
         assert len(found) == (0 if key == "unknown" else 2)
         assert size_bytes < all_bytes / 4
+
+
+async def test_a_node_indexes_the_route_of_another_site(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    centre = await mesh.add_site("centre")
+    await mesh.link(centre, routes=[NOTES.text])
+    plant, office = await mesh.start("plant"), await centre.start("office")
+    copy = NOTES.at_site("local")
+
+    async def store_hours(hours: range) -> None:
+        for hour in hours:
+            await store(plant, hour * HOUR_NS, [f"key-{hour % 7}"] * 5, 10_000)
+        await plant.bridge.share(NOTES).reached("replicated")
+        await mesh.advance(5)
+
+    async def check(**conditions: Any) -> int:
+        before = centre.network_bytes("office")
+        history = await office.history(copy, **conditions)
+        expected = await plant.history(NOTES, **conditions)
+        assert (ids(history), history.gaps) == (ids(expected), expected.gaps)
+        assert history
+        return centre.network_bytes("office") - before
+
+    await store_hours(range(1, 41))
+    whole = await check(since=9 * HOUR_NS, until=10 * HOUR_NS)
+    assert await check(since=20 * HOUR_NS, until=21 * HOUR_NS) < whole / 5
+    await store_hours(range(20, 25))
+    await check(since=20 * HOUR_NS, until=21 * HOUR_NS)
+    assert await check(since=20 * HOUR_NS, until=21 * HOUR_NS) < whole / 3
+    await check(key="key-3")
+    assert ids((await office.latest(copy)).values()) == ids((await plant.latest(NOTES)).values())
+    assert await in_pages(office, copy, 7, until=5 * HOUR_NS) == ids(
+        await plant.history(NOTES, until=5 * HOUR_NS)
+    )
+
+
+@pytest.mark.mesh(rules=RULES.replace("[nodes]", 'publishes = ["lab/>"]\n[nodes]'))
+async def test_a_new_pipeline_downloads_its_input_once(simulated_mesh: SimulatedMesh) -> None:
+    counts = mf.route("lab/machines/counts", int, retention="1h")
+    plant, standby, lab = await simulated_mesh.start("plant", "standby", "lab")
+    first_ns = (now_ns() // HOUR_NS - 100) * HOUR_NS
+    for hour in [*range(30), 2, *range(30, 40)]:
+        await store(plant, first_ns + hour * HOUR_NS, ["a"] * 5, 10_000)
+    for hour in range(10):
+        await store(standby, first_ns + hour * HOUR_NS, ["a"] * 5, 10_000)
+    await simulated_mesh.advance(10)
+    before = simulated_mesh.network_bytes("lab")
+    lab.pipe(NOTES).tumbling_window("1h", aggregate=mf.count()).into(counts)
+    await simulated_mesh.advance(30)
+    assert simulated_mesh.network_bytes("lab") - before < 1.3 * 51 * 50_000
+    results = await lab.history(counts, until=first_ns + 9 * HOUR_NS)
+    assert results.values == [10, 10, 15, 10, 10, 10, 10, 10, 10]
+    assert not any(result.version or result.taints for result in results)
 
 
 def live_events() -> int:

@@ -94,6 +94,11 @@ class BlockSummary(_SummaryOfLevel3):
     #: inclusive bounds of the `key_hash` of the values in its snapshots, without their devices
     snapshot_keys: tuple[_Tag, _Tag] | None = (bytes(HASH_BYTES), b"\xff" * HASH_BYTES)
 
+    @property
+    def count(self) -> int:
+        """The number of its events."""
+        return sum(events.last_seq - events.first_seq + 1 for events in self.events)
+
 
 SUMMARY: Final = VersionedCodec(
     "log.summary", BlockSummary, since=5, earlier=[EarlierShape(FIRST_LEVEL, _SummaryOfLevel3)]

@@ -31,7 +31,7 @@ async def collect_corrections(
     """
     versions = CurrentVersions()
     if ranges is None:
-        await index.load(scanner.on_progress)
+        await index.load_with_mirrors(scanner.on_progress)
         stored = selection.stored(scanner.route)
         plan = index.plan([block for block in index.blocks if stored.may_have_corrections(block.summary)])
     else:

@@ -21,9 +21,11 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import EntryHeader, unpack
+from meshfold_mesh.durable.history.mirror_index import ANY_LINK, MirrorIndex
 from meshfold_mesh.durable.known_summaries import INDEX_BYTES_MAX, Block
 from meshfold_mesh.durable.ranges import END, SeqRange, coalesce, difference, overlaps, union
 from meshfold_mesh.durable.summary import BLOCK_BYTES_MIN, SUMMARY
+from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import IndexPart, RouteLayout, RouteState
 from meshfold_security import Header
 from meshfold_security.stored import summary_address
@@ -55,7 +57,7 @@ class ScanPlan:
     def accepts(self, entry: StreamMessage) -> bool:
         """Return whether an entry has to be opened."""
         try:
-            writer = _address_of(entry), Header.parse(unpack(entry.data)[0]).sender_tag
+            writer = _writer(_address_of(entry), Header.parse(unpack(entry.data)[0]).sender_tag)
         except FrameRejected:
             return True
         return not overlaps(self.skipped.get(writer, ()), entry.seq, entry.seq)
@@ -81,9 +83,14 @@ class RouteIndex:
         self._extents = defaultdict[_Writer, list[SeqRange]](list)
         for address, layout in layouts.items():
             for writer, first, last in layout.extents:
-                self._extents[address, writer].append((first, last))
+                self._extents[_writer(address, writer)].append((first, last))
         self._loaded_bytes = Counter[_Writer]()
         self._is_loaded = False
+        self._unindexed_mirrors = {
+            address: state
+            for address, state in states.items()
+            if is_mirror(address) and state.delivery != "latest"
+        }
         self.blocks: list[Block] = []
 
     async def load(self, on_progress: Callable[[], object], after_seq: int = 0) -> None:
@@ -106,6 +113,15 @@ class RouteIndex:
                 self.blocks.append(
                     block if is_whole else replace(block, summary=structs.replace(block.summary))
                 )
+
+    async def load_with_mirrors(self, on_progress: Callable[[], object]) -> None:
+        """Like `load`, and index the mirrors. The node's first such call reads all their entries."""
+        await self.load(on_progress)
+        mirrors, self._unindexed_mirrors = self._unindexed_mirrors, {}
+        if mirrors and sum(state.size_bytes for state in mirrors.values()) >= BLOCK_BYTES_MIN:
+            self.blocks += await MirrorIndex(self._log, self.route, mirrors, self.generation).load(
+                on_progress
+            )
 
     async def _all_blocks(self, on_progress: Callable[[], object]) -> list[Block]:
         """Return the summaries that the node has kept, and fetch the newer ones."""
@@ -216,6 +232,10 @@ def _by_writer(blocks: Iterable[Block]) -> dict[_Writer, list[SeqRange]]:
     for block in blocks:
         ranges[block.route.address, block.writer].append(block.range)
     return {writer: union(of_writer) for writer, of_writer in ranges.items()}
+
+
+def _writer(address: str, tag: bytes) -> _Writer:
+    return address, ANY_LINK if is_mirror(address) else tag
 
 
 def _address_of(message: StreamMessage) -> str:

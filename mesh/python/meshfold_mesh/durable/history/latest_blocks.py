@@ -48,7 +48,7 @@ class LatestBlocks:
 
     async def read(self, index: RouteIndex, last_seq: int = END) -> None:
         """Read the entries up to a number. It raises the errors of `Node.latest`."""
-        await index.load(self._scanner.on_progress)
+        await index.load_with_mirrors(self._scanner.on_progress)
         await index.load_keys(index.blocks, self._scanner.on_progress)
         newest = {name: block for block in index.blocks for name in self._keys_of(block)}
         likely = dict.fromkeys(newest.values())

@@ -105,7 +105,7 @@ class Scanner:
         selection = selection.stored(self.route)
         if selection == Selection():
             return list(index.blocks)
-        await index.load(self.on_progress)
+        await index.load_with_mirrors(self.on_progress)
         blocks = [block for block in index.blocks if selection.may_match(block.summary)]
         if selection.key is not None or selection.device is not None:
             await index.load_keys(blocks, self.on_progress)

@@ -94,6 +94,7 @@ class BrokerBatches:
         #: the addresses of such routes
         self._with_both: set[str] = set()
         self._reads_payloads = settings.payloads
+        self._on_link_loss: Callable[[Route[Any]], object] = settings.on_link_loss or id
         self._opener = opener
         self._sites = sites
         self._groups = groups
@@ -463,6 +464,8 @@ class BrokerBatches:
                 order.add_chunk(frame)
             return None
         frames, mirrored = self._sites.inside(frame, whole)
+        if mirrored.after_gap:
+            self._on_link_loss(frame.route)
         if order is not None:
             frames = order.add(frame, frames, mirrored.completeness, self.deduplicator.resumable)
         self._frames.insert(frames)
@@ -504,6 +507,7 @@ class BrokerBatches:
                 self._frames.reject(frame, error)
                 return None
             self.reject(error.reason, route.text)
+            self._on_link_loss(route)
             return self._report_revoked(frame, crossing)
 
     def _report_revoked(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:

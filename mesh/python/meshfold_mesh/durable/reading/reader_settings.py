@@ -32,5 +32,7 @@ class ReaderSettings(msgspec.Struct, frozen=True, kw_only=True):
     on_unreadable: Callable[[Route[Any], Header], object] | None = None
     #: Called for those of them whose key has never existed.
     on_forged_key: Callable[[Header], object] | None = None
+    #: Called for each frame of a mirror that shows that events were lost on their way.
+    on_link_loss: Callable[[Route[Any]], object] | None = None
     #: Called for each rejected frame that may have had events, with its entry's number and its header.
     on_rejected: Callable[[Route[Any], int, Header | None], object] | None = None

@@ -2,7 +2,7 @@
 
 The store is not in the order of event time: a refill stores one producer's history after another's, and any
 device may bring a backlog. A replay therefore reads the times of its input first, without decoding any value.
-The index cannot replace that, because it covers neither mirrors nor the last block of each writer.
+A new pipeline takes most of them from the index.
 """
 
 import contextlib
@@ -17,7 +17,9 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route, max_age_ns
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import PRODUCERS_MAX
+from meshfold_mesh.durable.summary import BlockSummary
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
 from meshfold_native import STORE_PRODUCER, Report, batch_order, push_progress, report_gaps
 
@@ -151,10 +153,7 @@ class StoredTimes:
         if batch.is_progress:
             self._gaps.add_retirement_gaps(batch)
             return
-        if self.sections[-1].size >= self._section_size:
-            self._begin_section()
-        section = self.sections[-1]
-        section.size += batch.count + BATCH_EVENTS
+        section = self._section_for(batch.count)
         if is_own:
             section.own[batch.source] = batch.last_seq
         else:
@@ -162,8 +161,34 @@ class StoredTimes:
         if len(producers) < PRODUCERS_MAX or batch.producer in producers:
             producers[batch.producer] = self._input_time(batch)
         self._add_times(section, batch)
+
+    def can_use(self, summary: BlockSummary) -> bool:
+        """Return whether `add_block` can take the place of the batches of a block."""
+        return summary.min_ns >= self._since_ns and summary.gaps_ns is None and not summary.corrections
+
+    def add_block(self, block: Block) -> None:
+        """Add the batches of a block, at the position of its summary. They make no event an `OldEvent`."""
+        summary = block.summary
+        if not summary.events:
+            return
+        self.events += summary.count
+        self.reordered.add(block.route)
+        section = self._section_for(summary.count)
+        section.end = block.stored_ns, block.seq
+        section.add_time(block.route, summary.min_ns)
+        producers = self.producers[block.route]
+        for producer in (events.producer(block.writer) for events in summary.events):
+            if len(producers) < PRODUCERS_MAX or producer in producers:
+                producers[producer] = block.stored_ns
+
+    def _section_for(self, events: int) -> _Section:
+        if self.sections[-1].size >= self._section_size:
+            self._begin_section()
+        section = self.sections[-1]
+        section.size += events + BATCH_EVENTS
         while self._gaps.earliest_ns:
             section.add_time(*self._gaps.earliest_ns.popitem())
+        return section
 
     def add_first(self, batch: Batch) -> None:
         """Add the batch before the offset."""

@@ -18,6 +18,7 @@ from meshfold_native import (
     split_key,
 )
 from meshfold_security import Header
+from meshfold_security.stamps import Stamp
 
 __all__ = ("BlockBuilder",)
 
@@ -25,6 +26,9 @@ __all__ = ("BlockBuilder",)
 KEYS_MAX: Final = 16_384
 #: Event times that are at most this far apart are in one interval.
 INTERVAL_GAP_NS: Final = 10 * 10**9
+
+#: The `seed`, `incarnation` and `group` of `BlockEvents`.
+_Source = tuple[bytes | None, bytes, bytes]
 
 
 class BlockBuilder:
@@ -37,7 +41,7 @@ class BlockBuilder:
         self._intervals: list[tuple[int, int]] = []
         self._corrections: list[tuple[int, int]] = []
         #: the newest event range of each producer id and incarnation
-        self._newest: dict[tuple[bytes | None, bytes, bytes], BlockEvents] = {}
+        self._newest: dict[_Source, BlockEvents] = {}
         #: the ids of the outages that have begun in the block and not ended, and the end of all other gaps
         self._open_outages: set[int] = set()
         self._gaps_until_ns = -(2**63)
@@ -45,7 +49,7 @@ class BlockBuilder:
     def add(self, header: Header, section: bytes) -> None:
         """Add a batch with its metadata section. Raises `DecodeError` if that is malformed."""
         if has_gaps(header):
-            self._add_gaps(EntryHeader.unwrap(section)[1])
+            self.add_gaps(EntryHeader.unwrap(section)[1])
         if header.schema_id == SNAPSHOT_SCHEMA:
             rows = SNAPSHOT_PART.decode(EntryHeader.unwrap(section)[1]).rows
             if hashes := [*(self.summary.snapshot_keys or ()), *(snapshot_order(row.key) for row in rows)]:
@@ -53,6 +57,11 @@ class BlockBuilder:
         if header.schema_id in (PROGRESS_SCHEMA, SNAPSHOT_SCHEMA):
             return
         envelope, meta = EntryHeader.unwrap(section)
+        source = envelope.producer_id or (None, header.incarnation, b"")
+        self.add_events(meta, source, header.first_seq, header.first_seq + header.n_events - 1, header.hlc)
+
+    def add_events(self, meta: bytes, source: _Source, first_seq: int, last_seq: int, hlc: Stamp) -> None:
+        """Add the metadata of consecutive events. Raises `DecodeError` if it is malformed."""
         first_ns, last_ns, min_ns, max_ns = batch_times(meta)
         summary = self.summary
         summary.min_ns = min(summary.min_ns, min_ns)
@@ -60,15 +69,14 @@ class BlockBuilder:
         self._add_times(meta, min_ns, max_ns)
         if corrected := [(time_ns, time_ns) for _, time_ns in batch_corrections(meta)]:
             self._corrections = coalesce(union([*self._corrections, *corrected]), INTERVALS_MAX)
-        summary.max_hlc = max(summary.max_hlc, header.hlc)
+        summary.max_hlc = max(summary.max_hlc, hlc)
         if len(self.keys) <= KEYS_MAX:
             self.keys.update(batch_keys(meta)[0])
-        source = seed, incarnation, group = envelope.producer_id or (None, header.incarnation, b"")
-        last_seq = header.first_seq + header.n_events - 1
+        seed, incarnation, group = source
         events = self._newest.get(source)
-        if events is None or not events.first_seq <= header.first_seq <= events.last_seq + 1:
+        if events is None or not events.first_seq <= first_seq <= events.last_seq + 1:
             self._newest[source] = BlockEvents(
-                seed, incarnation, header.first_seq, last_seq, first_ns, last_ns, group
+                seed, incarnation, first_seq, last_seq, first_ns, last_ns, group
             )
             summary.events.append(self._newest[source])
         elif last_seq > events.last_seq:
@@ -86,7 +94,8 @@ class BlockBuilder:
         if len(intervals) > 8 * INTERVALS_MAX:
             self._intervals = coalesce(union(intervals), INTERVALS_MAX)
 
-    def _add_gaps(self, report: bytes) -> None:
+    def add_gaps(self, report: bytes) -> None:
+        """Add a progress report. Raises `DecodeError` if it is malformed."""
         for gap in report_gaps(report):
             since_ns = -(2**63) if gap.since_ns is None else gap.since_ns
             # These may end or shorten an earlier gap, which affects all later times.

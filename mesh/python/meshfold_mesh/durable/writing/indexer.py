@@ -32,7 +32,7 @@ from meshfold_mesh.protocol.store import DeclareResponse, IndexPart
 from meshfold_security import Header
 from meshfold_security.stored import summary_address
 
-__all__ = ("Indexer", "RouteIndexer")
+__all__ = ("BLOCK_BYTES_MAX", "GROWTH", "Indexer", "RouteIndexer")
 
 #: A block has this fraction of what the writer has stored since it started, up to a maximum.
 GROWTH: Final = 32

@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Callable, Container, Mapping
 from typing import Any, Final
 
-from meshfold_core.errors import DecodeError
+from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
@@ -19,6 +19,8 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import LogReader, ReaderOffset
+from meshfold_mesh.durable.history.indexed_times import indexed_times
+from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.reading.unread_events import (
     RouteReport,
     StoredTimes,
@@ -26,6 +28,7 @@ from meshfold_mesh.durable.reading.unread_events import (
     has_one_writer,
     release_report,
 )
+from meshfold_mesh.durable.summary import BLOCK_BYTES_MIN
 from meshfold_mesh.protocol.gaps import time_text
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_native import Report, report_gaps
@@ -37,6 +40,8 @@ TURN_S: Final = 0.05
 #: The stored times say nothing about those that a pipeline assigns. Its windows wait for an input of up to so
 #: many events as a whole, and for a larger one only if it has had late events.
 UNTIMED_EVENTS_MAX: Final = 10_000
+#: The state that is assumed for each event whose window stays open until the end of a block of the index.
+EVENT_STATE_BYTES: Final = 512
 
 
 class UnreadInputs:
@@ -136,9 +141,7 @@ class UnreadInputs:
             if isinstance(reader, PartitionReader):
                 self._reading = reader.stored_times(offset, self._since_ns)
             else:
-                reading = self._context.log.stored_times(
-                    inputs, offset, graph.input_time, own=reader.reads_outboxes, since_ns=self._since_ns
-                )
+                reading = self._stored_times(reader, offset)
                 self._reading = self._context.scope.spawn("reading the times of the input", reading)
         await asyncio.wait([self._reading], timeout=TURN_S)
         if not self._reading.done():
@@ -155,6 +158,34 @@ class UnreadInputs:
         self.reports = self._events.first_reports + [old for old in self._releases() if old.route not in held]
         self.reports += self._awaited(times.producers)
         return True
+
+    async def _stored_times(self, reader: LogReader, offset: ReaderOffset) -> StoredTimes:
+        graph = self._graph
+        log = self._context.log
+        inputs = graph.spec.inputs
+        if self._can_use_index(reader, offset):
+            scanners = [Scanner(log, self._context.diagnostics.refusals, route, None) for route in inputs]
+            events_max = graph.spec.state_bytes // EVENT_STATE_BYTES
+            with contextlib.suppress(MeshfoldError):
+                if times := await indexed_times(scanners, graph.input_time, self._since_ns, events_max):
+                    return times
+        return await log.stored_times(
+            inputs, offset, graph.input_time, own=reader.reads_outboxes, since_ns=self._since_ns
+        )
+
+    def _can_use_index(self, reader: LogReader, offset: ReaderOffset) -> bool:
+        """Return whether all input is unread, and is read from the broker."""
+        inputs = self._graph.spec.inputs
+        outboxes = self._context.log.outboxes
+        is_new = not (offset.stream_offset.seq or offset.since_ns or offset.partitions)
+        has_outbox = outboxes.is_loading or any(
+            route.local or any(route.addr.covers(rows.address) for rows in outboxes.readable)
+            for route in inputs
+        )
+        size_bytes = sum(state.size_bytes for state in reader.route_states.values())
+        return (
+            is_new and self._graph.replay.rewind is None and not has_outbox and size_bytes >= BLOCK_BYTES_MIN
+        )
 
     def _awaited(self, stored: Mapping[Route[Any], Container[bytes]]) -> list[RouteReport]:
         """Return the reports that let a rewind wait for the offline producers without stored events."""
