@@ -258,6 +258,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "route purge",
         "route replace",
         "route withdraw",
+        "route erase",
         "store backup",
         "store quota",
         "store restore",

@@ -3,7 +3,7 @@
 //! Generated from core/registry.toml by tools/registry.py: change that file instead.
 
 /// Names of all taints; a taint's bit is its position here.
-pub const TAINTS: [&str; 42] = [
+pub const TAINTS: [&str; 43] = [
     "TIME_PERFECT",
     "TIME_ESTIMATED",
     "TIME_REPAIRED",
@@ -46,6 +46,7 @@ pub const TAINTS: [&str; 42] = [
     "STATE_RECOMPUTED",
     "STATE_PARTIAL",
     "STATE_EARLY",
+    "STATE_ERASED",
 ];
 
 /// The bit of `TIME_PERFECT`.
@@ -132,6 +133,8 @@ pub const STATE_RECOMPUTED: u64 = 1 << 39;
 pub const STATE_PARTIAL: u64 = 1 << 40;
 /// The bit of `STATE_EARLY`.
 pub const STATE_EARLY: u64 = 1 << 41;
+/// The bit of `STATE_ERASED`.
+pub const STATE_ERASED: u64 = 1 << 42;
 
 /// For each domain, its perfect value and all its values as bits, in the registry's order.
 pub const TAINT_DOMAINS: [(u64, u64); 10] = [
@@ -144,7 +147,7 @@ pub const TAINT_DOMAINS: [(u64, u64); 10] = [
     (COHERENCE_STABLE, COHERENCE_STABLE | COHERENCE_WRITE_PENDING | COHERENCE_ECHO_UNMATCHED | COHERENCE_STALE_REPORTED | COHERENCE_CONFLICT | COHERENCE_DRIFT),
     (LINEAGE_COMPLETE, LINEAGE_COMPLETE | LINEAGE_TRUNCATED),
     (PRIVACY_PUBLIC, PRIVACY_PUBLIC | PRIVACY_REDACTED | PRIVACY_SENSITIVE),
-    (STATE_COMPLETE, STATE_COMPLETE | STATE_RECOMPUTED | STATE_PARTIAL | STATE_EARLY),
+    (STATE_COMPLETE, STATE_COMPLETE | STATE_RECOMPUTED | STATE_PARTIAL | STATE_EARLY | STATE_ERASED),
 ];
 
 /// Why an accepted event is not delivered on an edge.

@@ -111,6 +111,7 @@ class Taint(StrEnum):
     STATE_RECOMPUTED = "STATE_RECOMPUTED"
     STATE_PARTIAL = "STATE_PARTIAL"
     STATE_EARLY = "STATE_EARLY"
+    STATE_ERASED = "STATE_ERASED"
 
 
 class Overflow(StrEnum):

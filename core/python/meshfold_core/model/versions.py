@@ -2,14 +2,17 @@
 
 The content of a route is the newest version of each, unless that is a withdrawal. Every version has its own
 timestamp, so the order of arrival does not matter.
+
+An **erasure** is a withdrawal with the taint `STATE_ERASED`. No query returns it, or a version before it.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
+from meshfold_core.model.registry import Taint
 from meshfold_core.model.results import ResultKey, result_key
 from meshfold_core.model.route import Route
 from meshfold_native import GraphBase, correction_indices, publish_withdrawal
@@ -18,13 +21,14 @@ __all__ = (
     "CORRECTIONS_LEVEL",
     "WITHDRAWN",
     "CurrentVersions",
+    "WithdrawnResults",
     "first_id",
     "in_first_order",
+    "is_erasure",
     "is_newer_version",
     "last_versions",
     "publish_version",
     "reading_of",
-    "withdrawn_results",
 )
 
 #: The first format level that has corrections and reading ids.
@@ -61,9 +65,31 @@ def is_newer_version(event: Event[Any], known: Event[Any]) -> bool:
     )
 
 
-def withdrawn_results(corrections: Iterable[Event[Any]]) -> set[ResultKey]:
-    """Return the keys of the window results that these corrections withdraw."""
-    return {result_key(event) for event in corrections if event.withdrawn and event.result_id is not None}
+def is_erasure(event: Event[Any]) -> bool:
+    """Return whether an event is a withdrawal that also hides the earlier versions."""
+    return event.withdrawn and Taint.STATE_ERASED in event.taints
+
+
+class WithdrawnResults:
+    """The last withdrawal of each window result, among some corrections."""
+
+    def __init__(self, corrections: Iterable[Event[Any]] = ()) -> None:
+        self._last: dict[ResultKey, Event[Any]] = {}
+        self.add(corrections)
+
+    def add(self, corrections: Iterable[Event[Any]]) -> None:
+        """Add further corrections."""
+        for event in corrections:
+            if event.withdrawn and event.result_id is not None:
+                known = self._last.get(key := result_key(event))
+                self._last[key] = event if known is None or known.version < event.version else known
+
+    def has_update(self, event: Event[Any]) -> bool:
+        """Return whether an event is a provisional update, and was not published after that withdrawal."""
+        if not event.provisional or (last := self._last.get(result_key(event))) is None:
+            return False
+        is_same_run = (event.producer, event.incarnation) == (last.producer, last.incarnation)
+        return not (is_same_run and event.seq > last.seq)
 
 
 class CurrentVersions:
@@ -72,7 +98,9 @@ class CurrentVersions:
     def __init__(self, events: Iterable[Event[Any]] = ()) -> None:
         self._newest: dict[tuple[str, FullKey, int], Event[Any]] = {}
         self._times: set[int] = set()
-        self._withdrawn: set[ResultKey] = set()
+        self._withdrawn = WithdrawnResults()
+        self._erasures: dict[tuple[str, FullKey, int], Event[Any]] = {}
+        self._erased_results = WithdrawnResults()
         self.add(list(events))
 
     def __len__(self) -> int:
@@ -81,12 +109,31 @@ class CurrentVersions:
     def add(self, events: list[Event[Any]]) -> None:
         """Add the corrections among some events."""
         corrections = [events[at] for at in correction_indices(events)]
-        self._withdrawn |= withdrawn_results(corrections)
+        self._withdrawn.add(corrections)
         for event in corrections:
             known = self._newest.get(reading := reading_of(event))
             if known is None or is_newer_version(event, known):
                 self._newest[reading] = event
                 self._times.add(event.time)
+            if is_erasure(event):
+                known = self._erasures.get(reading)
+                self._erasures[reading] = event if known is None or known.version < event.version else known
+                self._erased_results.add([event])
+
+    @property
+    def erasures(self) -> Collection[Event[Any]]:
+        """The newest erasure of each reading or result that has any."""
+        return self._erasures.values()
+
+    def is_erased(self, event: Event[Any]) -> bool:
+        """Return whether an event is an erasure, or an earlier version than one."""
+        if event.provisional:
+            return self._erased_results.has_update(event)
+        erasure = self._erasures.get(reading_of(event)) if event.time in self._times else None
+        # Any producer may erase its results, but that must not hide a reading.
+        if erasure is None or (event.operator is None and erasure.operator is not None):
+            return False
+        return event.version <= erasure.version
 
     def newest(self, event: Event[Any]) -> Event[Any] | None:
         """Return the newest correction of the same reading or result, if there is one."""
@@ -94,7 +141,7 @@ class CurrentVersions:
 
     def is_withdrawn_update(self, event: Event[Any]) -> bool:
         """Return whether an event is a provisional update of a result that was withdrawn."""
-        return event.provisional and result_key(event) in self._withdrawn
+        return self._withdrawn.has_update(event)
 
     def is_current(self, event: Event[Any]) -> bool:
         """Return whether an event belongs to the content. A correction that was not added does not."""

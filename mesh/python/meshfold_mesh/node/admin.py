@@ -27,6 +27,7 @@ from meshfold_security import Authority, Identity, PolicyRecord
 if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.host_client import HostClient
     from meshfold_mesh.consumers.task_client import TaskClient
+    from meshfold_mesh.node.eraser import Eraser
     from meshfold_mesh.sites.parts import LinkNode
 
 __all__ = ("NodeAdmin",)
@@ -237,6 +238,11 @@ class NodeAdmin:
     def task(self, consumer: str, task: str) -> TaskClient:
         """Return a client for a task with failover, which sends requests to the node that runs the task."""
         return self._session.consumer_runtime.task_client(TaskName(consumer, task))
+
+    @property
+    def eraser(self) -> Eraser:
+        """The client with which `meshfold route erase` finds and erases readings."""
+        return self._session.readings.eraser
 
     async def list_voters(self) -> VoterListing:
         """Query every voter and learner for its state. This works without a quorum."""

@@ -218,22 +218,21 @@ class Appender:
             raise_pending(failure)
         raise failure
 
-    async def append_correction(
+    async def append_corrections(
         self,
         route: Route[Any],
-        value: object,
-        envelope: dict[str, Any],
+        versions: Sequence[tuple[object, dict[str, Any]]],
         authorize: Callable[[ApiGroup], Awaitable[ProducerId]],
         timeout_s: float,
-    ) -> Event[Any]:
-        """Store a value or `WITHDRAWN` under the producer id that a function returns. See `Corrector`."""
+    ) -> list[Event[Any]]:
+        """Store values or `WITHDRAWN` under the producer id that a function returns. See `Corrector`."""
         self._durable.log.secrecy.require(route)
         try:
             async with asyncio.timeout(timeout_s):
                 producer_id = await authorize((await self._writer(route)).join_group)
                 writer = await self._writer(route)
                 key = producer_id, route.address
-                records = [(value, cast("Envelope", envelope))]
+                records = [(value, cast("Envelope", envelope)) for value, envelope in versions]
                 events, batch = self._encode(route, records, producer_id, self._sequences.get(key, 1))
                 self._sequences[key] = batch.last_seq + 1
                 writer.add_row(writer.seal(batch, EntryHeader(0, producer_id), route.schema.id))
@@ -241,7 +240,7 @@ class Appender:
         except TimeoutError:
             what = f"the broker has not stored the correction of {route.text} within {timeout_s:g} s"
             raise TransportTimeout(what, subject=route.text, timeout_s=timeout_s) from None
-        return events[0]
+        return events
 
     async def _group(self, route: Route[Any], version: str) -> bytes:
         """Return the producer group in which this node writes for tokens."""

@@ -211,7 +211,7 @@ class Corrector:
                 raise denied
             return ProducerId.named(f"corrections {me.graph.producer.hex()}", me.graph.incarnation, group)
 
-        event = await self._appender().append_correction(route, value, envelope, authorize, timeout_s)
+        (event,) = await self._appender().append_corrections(route, [(value, envelope)], authorize, timeout_s)
         self.count(event)
         return event
 

@@ -109,10 +109,10 @@ async def read_history[T](
     progress = Cursor() if cursor is None else Cursor.decode(cursor, route, query)
     scanner = await lifecycle.running().store.routes.value_scanner(route, timeout_s)
     # A whole history is in memory, so it needs no pass that collects the corrections in advance.
-    is_whole = limit is None and cursor is None
-    reader = HistoryReader(scanner, selection, progress, limit, replaced=replaced or is_whole)
+    is_raw = limit is None and cursor is None and not replaced
+    reader = HistoryReader(scanner, selection, progress, limit, replaced=replaced, is_raw=is_raw)
     gaps = await reader.run(take)
-    kept = reader.versions.select(list(events)) if is_whole and reader.versions and not replaced else events
+    kept = reader.versions.select(list(events)) if is_raw and reader.versions else events
     history = partial(History[T], route, kept, payloads=lifecycle.graph.payloads, replaced=replaced)
     if gaps is None:
         return history(cursor=progress.encode(route, query, scanner.log.format_level))

@@ -21,6 +21,7 @@ from meshfold_mesh.durable.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.node.appender import is_of_token
 from meshfold_mesh.node.corrector import Corrector
+from meshfold_mesh.node.eraser import Eraser
 from meshfold_mesh.node.tokens.principal import TokenPrincipal
 
 __all__ = ("NodeReadings", "reading_id")
@@ -58,7 +59,8 @@ class _Call:
 class NodeReadings:
     """Use it in the node's event loop."""
 
-    def __init__(self, me: ThisNode, routes: DurableRoutes, corrector: Corrector) -> None:
+    def __init__(self, me: ThisNode, routes: DurableRoutes, corrector: Corrector, eraser: Eraser) -> None:
+        self.eraser = eraser
         self._me = me
         self._routes = routes
         self._corrector = corrector

@@ -274,12 +274,14 @@ class Session:
     def readings(self) -> NodeReadings:
         """The writers of readings with ids, and of corrections."""
         from meshfold_mesh.node.corrector import Corrector
+        from meshfold_mesh.node.eraser import Eraser
         from meshfold_mesh.node.node_readings import NodeReadings
 
         routes = self.store.routes
         withdrawals = self.diagnostics.refusals.withdrawals
         corrector = Corrector(self.me, routes, lambda: self.appender, self.voter_client, withdrawals)
-        return NodeReadings(self.me, routes, corrector)
+        eraser = Eraser(self.me, routes, lambda: self.appender, self.voter_client, corrector)
+        return NodeReadings(self.me, routes, corrector, eraser)
 
     @cached_property
     def authenticator(self) -> Authenticator:

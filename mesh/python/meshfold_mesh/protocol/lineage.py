@@ -7,8 +7,9 @@ import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import Action
+from meshfold_core.record_codec import FIRST_LEVEL, EarlierShape
 from meshfold_mesh.protocol.access import Access, Holds, HoldsAnyGrant
-from meshfold_mesh.protocol.call import Call, Record
+from meshfold_mesh.protocol.call import Call, Count, Record
 from meshfold_mesh.protocol.field_types import Int64, Name
 from meshfold_mesh.protocol.store import RouteState
 
@@ -26,6 +27,7 @@ __all__ = (
     "LocatedRoute",
     "Missing",
     "ProvisionalCause",
+    "RemovedCause",
     "check_depth",
     "filter_causes",
     "unknown_event",
@@ -90,6 +92,18 @@ class ProvisionalCause(Cause, frozen=True):
     """A provisional result. Only the requester knows that, from the event itself."""
 
 
+class RemovedCause(Cause, frozen=True, kw_only=True):
+    """An event that was removed on purpose, or a superseded result of one. Its `missing` is `no_key`."""
+
+    removed: Literal["erased", "purged"]
+
+    @classmethod
+    def of(cls, event: str, route: str | None, removed: Literal["erased", "purged"]) -> RemovedCause:
+        """Return it without any of its content."""
+        unknown = msgspec.structs.replace(unknown_event(event, route=route), missing="no_key")
+        return cls(**msgspec.structs.asdict(unknown), removed=removed)
+
+
 class LineageQuery(Record, frozen=True):
     """Requests the causes of an event, except those on routes whose metadata the sender may not read."""
 
@@ -105,9 +119,7 @@ class LocateRoute(Record, frozen=True):
     tag: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
 
-class LocatedRoute(Record, frozen=True):
-    """A durable route. It has no address and no state if there is none, or the sender may not read it."""
-
+class _LocatedRouteOfLevel3(Record, frozen=True):
     address: str = ""
     state: RouteState | None = None
     is_denied: bool = False
@@ -115,6 +127,13 @@ class LocatedRoute(Record, frozen=True):
     sites: Annotated[list[Name], msgspec.Meta(max_length=SITES_MAX)] = []
     mirror: str = ""
     has_denied_mirror: bool = False
+
+
+class LocatedRoute(_LocatedRouteOfLevel3, frozen=True):
+    """A durable route. It has no address and no state if there is none, or the sender may not read it."""
+
+    #: the Unix time at which an administrator has last purged the route, or 0
+    purged_ms: Count = 0
 
 
 DURABLE_LOCATE: Final = Call(
@@ -125,6 +144,8 @@ DURABLE_LOCATE: Final = Call(
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
+    response_since=5,
+    earlier_responses=[EarlierShape(FIRST_LEVEL, _LocatedRouteOfLevel3)],
     access=Access(
         Holds(Action.META_READ | Action.OWN, "find the route of an event"),
         scope="The response has only what the sender may read",

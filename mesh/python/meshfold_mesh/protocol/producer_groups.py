@@ -5,9 +5,10 @@ from typing import Annotated, Final
 
 import msgspec
 
+from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
-from meshfold_mesh.protocol.access import Access, OnConsumer, OnRoutes, UsesStore, When
+from meshfold_mesh.protocol.access import Access, Administers, Derived, OnConsumer, OnRoutes, UsesStore, When
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.paging import RouteName
@@ -17,7 +18,9 @@ __all__ = (
     "CORRECTORS",
     "DURABLE_GROUPS",
     "DURABLE_JOIN_CORRECTORS",
+    "DURABLE_JOIN_ERASERS",
     "DURABLE_JOIN_GROUP",
+    "ERASERS",
     "GROUPS_MAX",
     "GroupsQuery",
     "JoinCorrectors",
@@ -63,6 +66,8 @@ def consumer_group(fingerprint: str, consumer: str) -> bytes:
 
 #: The name of the group of the nodes that have `corrects` for a route.
 CORRECTORS: Final = group_name("correctors")
+#: That of the nodes that also administer it.
+ERASERS: Final = group_name("erasers")
 
 
 def successors_of(producer: bytes) -> bytes:
@@ -137,6 +142,28 @@ DURABLE_JOIN_CORRECTORS: Final = Call(
     access=Access(
         OnRoutes(Action.OWN, "route"),
         scope="Only with `corrects`, or for a predecessor or a replica of the sender",
+    ),
+)
+
+
+def _erased_patterns(request: JoinCorrectors) -> list[str]:
+    return [Address.parse(request.route).text]
+
+
+DURABLE_JOIN_ERASERS: Final = Call(
+    "durable_join_erasers",
+    JoinCorrectors,
+    JoinedCorrectors,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+    request_since=CORRECTIONS_LEVEL,
+    response_since=CORRECTIONS_LEVEL,
+    access=Access(
+        Administers("erase readings", Derived("`route`", _erased_patterns)),
+        OnRoutes(Action.OWN, "route"),
+        scope="Only with `corrects`",
     ),
 )
 DURABLE_GROUPS: Final = Call(

@@ -35,7 +35,7 @@ PARTS: Final = {
     "call": "calls:call_function",
     "version": "about:version",
     "new": "new:app",
-    "route": "routes:app corrections:replace corrections:withdraw top:top",
+    "route": "routes:app corrections:replace corrections:withdraw erase:erase top:top",
     "consumer": "consumers:app",
     "queue": "queues:app",
     "network": "networks:app",

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from meshfold_mesh.protocol.lineage import Cause, Missing
+from meshfold_mesh.protocol.lineage import Cause, Missing, RemovedCause
 
 __all__ = ("omission",)
 
@@ -25,6 +25,8 @@ def omission(tree: Cause) -> str | None:
 
 
 def _why_unknown(tree: Cause) -> str:
+    if isinstance(tree, RemovedCause):
+        return f"it or its input was {tree.removed}"
     if tree.missing is not None:
         return _MISSING[tree.missing].format(node=tree.node)
     if tree.silent:

@@ -48,6 +48,7 @@ from meshfold_mesh.protocol.flow_totals import (
     totals_of,
 )
 from meshfold_mesh.protocol.latest_routes import has_snapshots
+from meshfold_mesh.protocol.lineage import RemovedCause
 from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery, QueriedEvent
 from meshfold_mesh.protocol.purge import DURABLE_PURGE, PurgeRequest, PurgeResponse
 from meshfold_mesh.protocol.route_rows import RowsQuery
@@ -329,7 +330,8 @@ def purge(call: Invocation, route: RouteText, yes: Yes = False) -> None:
     """Delete the declaration and all stored events of a route.
 
     This frees the route's space in the store. Stop its producers first. Consumers keep what they have already
-    read, such as the jobs of a queue, which `queue purge` removes.
+    read, such as the jobs of a queue, which `queue purge` removes. Their results stay until a rewind, which
+    does not treat the events as lost. To remove a customer with all results, use `route erase`.
 
     Example: meshfold route purge edge/line/counts --yes
     """
@@ -393,6 +395,10 @@ def latest(call: Invocation, route: RouteText, device: DeviceFilter = None, key:
             return stored, (), True
         described, silent = await describe_route(node, route)
         event = await _event_in_memory(node, described, device, key)
+        if event is not None and stored is None and described.storage not in (None, "live"):
+            # A producer does not hear that its readings are erased.
+            cause = await node.diagnostics.inspector.causes_at_this_site(event.id, 0)
+            event = None if isinstance(cause, RemovedCause) else event
         if event is None and stored is not None and described.storage != "live":
             raise stored
         if described.owners or not silent:

@@ -10,14 +10,14 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.problems import Problems
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_core.model.versions import CORRECTIONS_LEVEL
+from meshfold_core.model.versions import CORRECTIONS_LEVEL, CurrentVersions, is_erasure
 from meshfold_core.ports.clock import Clock
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.checkpoints.stored_parts import StoredParts
 from meshfold_mesh.consumers.commands import AppliedCommands
-from meshfold_mesh.consumers.dead_letters import DeadLetters
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
@@ -218,19 +218,28 @@ class TaskGraph:
 
     def take_revisions(self, route: Route[Any], events: Sequence[Event[Any]]) -> None:
         """Invalidate the results of an input's revisions, in a step."""
+        if erasures := list(filter(is_erasure, events)):
+            self.repairs.erasers.update(own.producer for own in erasures)
+            versions = CurrentVersions(erasures)
+            letters = ((letter, self.dead.event_of(letter)) for letter in self.dead.find())
+            self._end_letters([letter for letter, event in letters if event and versions.is_erased(event)])
         correct_table(self.graph, route, events)
         if route in self.spec.table_inputs:
             # The lookups know which events have used these versions.
             return
         causes = [(Range(Keys("key", key_text(own)), own.time, own.time), own.producer) for own in events]
         self.repairs.invalidate(route, causes)
-        replaced = self.dead.find([own.replaces for own in events if own.replaces]) if self.dead else ()
-        for letter in replaced:
-            if (event := self.dead.event_of(letter)) is not None:
-                self.push_gap(event, is_filled=True)
-        self.dead.remove(replaced, "read_again")
+        self._end_letters(
+            self.dead.find([own.replaces for own in events if own.replaces]) if self.dead else []
+        )
         for event in () if self.repairs.covers_all else events:
             self.push_gap(event, cause="late")
+
+    def _end_letters(self, letters: Sequence[DeadLetterRecord]) -> None:
+        for letter in letters:
+            if (event := self.dead.event_of(letter)) is not None:
+                self.push_gap(event, is_filled=True)
+        self.dead.remove(letters, "read_again")
 
     def has_results_since(self, time_ns: int) -> bool:
         """Return whether each output whose state this run rebuilds has reached an event time."""

@@ -6,9 +6,12 @@ from typing import Any, NamedTuple
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
+from meshfold_core.model.versions import CORRECTIONS_LEVEL, CurrentVersions
 from meshfold_mesh.base.producer_keys import RunKey, SeedKey, run_key
 from meshfold_mesh.delivery.batch import NO_SEED, Batch
+from meshfold_mesh.durable.history.corrections import collect_corrections
 from meshfold_mesh.durable.history.scanner import Scanner
+from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
@@ -30,6 +33,8 @@ class StoredEvent(NamedTuple):
     is_copy: bool = False
     #: see `Batch.seed`
     seed: SeedKey = NO_SEED
+    #: whether a rewind has superseded it
+    is_superseded: bool = False
 
 
 class EventLookup:
@@ -62,6 +67,31 @@ class EventLookup:
             event_id: self._reason(run, seq)
             for run, ids in self._wanted.items()
             for seq, event_id in ids.items()
+        }
+
+    async def erased(self, found: Collection[StoredEvent]) -> set[str]:
+        """Return the ids of those events that no query may show. It raises the errors of `run`.
+
+        That includes a superseded result if the one that has taken its place is erased.
+        """
+        scanner = self._scanner
+        times = [stored.event.time for stored in found]
+        if not times or (scanner.log.format_level < CORRECTIONS_LEVEL and scanner.route.addr.site is None):
+            return set()
+
+        async def query() -> CurrentVersions:
+            index = await scanner.index()
+            if index is None or index.states[scanner.route.address].delivery == "latest":
+                return CurrentVersions()
+            selection = Selection(min(times), min(max(times) + 1, 2**63 - 1))
+            return (await collect_corrections(scanner, index, selection))[0]
+
+        versions = await scanner.run(query)
+        places = {(event.full_key, event.time) for event in versions.erasures}
+        return {
+            event.id
+            for event, *_, is_superseded in found
+            if versions.is_erased(event) or (is_superseded and (event.full_key, event.time) in places)
         }
 
     def has_run_of(self, event_id: str) -> bool:
@@ -114,7 +144,8 @@ class EventLookup:
                     # A snapshot of another site can have the event under another id.
                     if wanted.get(event.seq) == event.id:
                         del wanted[event.seq]
-                        take(StoredEvent(event, batch.sender, has_value, is_copy, batch.seed))
+                        is_old = event.time >= self._scanner.log.supersessions.superseded_ns(batch)
+                        take(StoredEvent(event, batch.sender, has_value, is_copy, batch.seed, is_old))
 
     def _record_stored(self, run: RunKey, seq: int) -> None:
         if run in self._wanted:

@@ -7,6 +7,7 @@ stored before the first one, and no later ones, so that each reading appears onc
 from array import array
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
+from itertools import filterfalse
 from typing import Any, Final
 
 from meshfold_core.errors import GrantDenied, WiringError
@@ -44,7 +45,8 @@ class HistoryReader:
 
     :param cursor: where to continue. It advances as events are read
     :param limit: the size of the page, or None to read to the end
-    :param replaced: whether to return all versions, and not only the current ones
+    :param replaced: whether to return all versions that are not erased, and not only the current ones
+    :param is_raw: whether to return even the erased ones. That saves the pass which collects the corrections
     :param select: returns the wanted events of a batch. It takes the place of the condition on the device
     """
 
@@ -56,11 +58,13 @@ class HistoryReader:
         limit: int | None = None,
         *,
         replaced: bool = False,
+        is_raw: bool = False,
         select: Callable[[Batch, _Events], _Events] | None = None,
     ) -> None:
         self._select_events = select
         self._replaced = replaced
-        #: With `replaced`, these are the corrections that it has read so far.
+        self._is_raw = is_raw
+        #: With `is_raw`, these are the corrections that it has read so far.
         self.versions = CurrentVersions()
         #: see `ReportedGaps.record`
         self.gap_sources: dict[bytes, int] = {}
@@ -82,7 +86,7 @@ class HistoryReader:
     async def _run(self, take: TakeEvents) -> list[Gap] | None:
         cursor = self._cursor
         index = await self._require_index()
-        if not self._replaced:
+        if not self._is_raw:
             await self._collect_corrections(index)
         wanted = None
         plan = ScanPlan(cursor.ranges, {})
@@ -204,12 +208,17 @@ class HistoryReader:
             events, unusable = (
                 [event for event in some if event.device == device] for some in (events, unusable)
             )
-        if self._replaced:
+        if self._is_raw:
             self.versions.add(events)
             self.versions.add(unusable)
+        elif self._replaced:
+            events, unusable = self._unerased(events), self._unerased(unusable)
         else:
             events, unusable = self.versions.select(events), self.versions.select(unusable)
         return events, unusable, [event for event in events if not event.provisional]
+
+    def _unerased(self, events: _Events) -> _Events:
+        return list(filterfalse(self.versions.is_erased, events)) if self.versions.erasures else events
 
     def _select(self, batch: Batch, indices: list[int]) -> tuple[list[Event[Any]], bool]:
         """Return the selected events of a batch that fit into the page, and whether that is all of them."""

@@ -8,6 +8,8 @@ A producer may correct its own events. Any other author proves its right by the 
 | replaces the producer, or is a replica of the same member | is in the group of that producer's successors |
 | may use the producer id of the first version | has the seed of that as its incarnation |
 
+Only the group of the erasers may erase readings, so that no thief can hide what it has replaced.
+
 Readers have already checked that the signer belonged to the group when the batch was stored, so a correction
 stays valid after its author has lost the permission.
 """
@@ -17,10 +19,11 @@ from typing import Any, Final
 from meshfold_core.errors import DecodeError
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
+from meshfold_core.model.versions import is_erasure
 from meshfold_mesh.base.producer_keys import group_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.entry import ProducerId
-from meshfold_mesh.protocol.producer_groups import CORRECTORS, group_id, successors_of
+from meshfold_mesh.protocol.producer_groups import CORRECTORS, ERASERS, group_id, successors_of
 from meshfold_native import batch_corrections, batch_events
 
 __all__ = ("has_forbidden_correction",)
@@ -47,8 +50,12 @@ def has_forbidden_correction(batch: Batch, fingerprint: str) -> bool:
     if any(event.version > batch.stored_ns + VERSION_AHEAD_NS for event in events):
         return True
     group = group_of(batch.seed)
+    if group == group_id(fingerprint, ERASERS):
+        return not all(_is_reading(event) and is_erasure(event) for event in events)
+    if any(is_erasure(event) and event.operator is None for event in events):
+        return True
     if group == group_id(fingerprint, CORRECTORS):
-        return not all(map(_is_reading, events))
+        return not all(_is_reading(event) and not is_erasure(event) for event in events)
     own = {batch.producer}
     if batch.seed:
         own.add(ProducerId(batch.incarnation, b"", group).producer(batch.sender))

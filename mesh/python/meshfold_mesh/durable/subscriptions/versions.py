@@ -14,9 +14,8 @@ from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
-from meshfold_core.model.results import ResultKey, result_key
 from meshfold_core.model.route import Route
-from meshfold_core.model.versions import CORRECTIONS_LEVEL, reading_of, withdrawn_results
+from meshfold_core.model.versions import CORRECTIONS_LEVEL, WithdrawnResults, is_erasure, reading_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable.durable_log import DurableLog
@@ -31,6 +30,7 @@ from meshfold_native import batch_corrections, correction_indices
 __all__ = ("VERSIONS_MAX", "CorrectionScan", "VersionFilter")
 
 #: The corrections that a reader knows at once. It takes further ones of its backlog for second versions.
+#: Erasures do not count, because it would deliver what they hide.
 VERSIONS_MAX: Final = 200_000
 #: The entries that no summary covers yet are downloaded twice, unless that takes more than these seconds.
 #: The size is that of a writer's last block.
@@ -67,12 +67,17 @@ class CorrectionScan:
         route = self._route
         intake = Intake(route, self._refusals)
         stored: list[Event[Any]] = []
+        room = VERSIONS_MAX
 
         def take(batch: Batch) -> None:
-            if len(stored) < VERSIONS_MAX and not batch.is_progress and batch.schema_id != SNAPSHOT_SCHEMA:
+            nonlocal room
+            if not batch.is_progress and batch.schema_id != SNAPSHOT_SCHEMA:
                 with suppress(DecodeError):
                     if indices := [at for at, _ in batch_corrections(batch.meta) if at >= batch.seen]:
-                        stored.extend(intake.envelopes(batch, indices))
+                        events = intake.envelopes(batch, indices)
+                        erasures = list(filter(is_erasure, events))
+                        stored.extend(events if room > 0 else erasures)
+                        room -= len(events) - len(erasures)
 
         # The index does not know the rows that wait in an outbox.
         has_outbox = own and any(route.addr.covers(rows.address) for rows in log.outboxes.readable)
@@ -118,25 +123,27 @@ class VersionFilter:
         self._on_skipped = on_skipped
         #: the newest known version and its id
         self._newest = BoundedDict[tuple[str, FullKey, int], tuple[int, str]](VERSIONS_MAX)
+        self._erased: dict[tuple[str, FullKey, int], tuple[int, str]] = {}
         #: the latest event time among them, or None if there are none
         self._until_ns: int | None = None
         #: for the id of each correction in the backlog: whether the reader gets it, if it is current
         self._backlog: dict[str, bool] = {}
         #: the results that the backlog withdraws
-        self._withdrawn: set[ResultKey] = set()
+        self._withdrawn = WithdrawnResults()
 
     def learn(self, corrections: Iterable[Event[Any]]) -> None:
         """Drop the versions before these from now on."""
         for event in corrections:
             if event.replaces is not None and not self.is_outdated(event):
-                self._newest[reading_of(event)] = event.version, event.id
+                known = self._erased if is_erasure(event) else self._newest
+                known[reading_of(event)] = event.version, event.id
                 self._until_ns = event.time if self._until_ns is None else max(self._until_ns, event.time)
 
     def begin_backlog(self, corrections: Sequence[Event[Any]], *, with_withdrawals: bool = False) -> None:
         """Pass the current ones of these corrections in place of their earlier versions."""
         self.learn(corrections)
         self._backlog = {event.id: with_withdrawals or not event.withdrawn for event in corrections}
-        self._withdrawn = withdrawn_results(corrections)
+        self._withdrawn = WithdrawnResults(corrections)
 
     @property
     def is_empty(self) -> bool:
@@ -147,10 +154,11 @@ class VersionFilter:
         """Return whether a newer version is known."""
         if self._until_ns is None or event.time > self._until_ns:
             return False
-        if event.provisional and result_key(event) in self._withdrawn:
+        if self._withdrawn.has_update(event):
             return True
-        newest = self._newest.get(reading_of(event))
-        return newest is not None and (event.version, event.id) < newest
+        reading = reading_of(event)
+        newest = max(self._newest.get(reading) or (0, ""), self._erased.get(reading, (0, "")))
+        return (event.version, event.id) < newest
 
     def select(self, events: list[Event[Any]]) -> list[Event[Any]]:
         """Return those of the next events that the reader gets."""
@@ -164,7 +172,7 @@ class VersionFilter:
             is_wanted = self._backlog.pop(event.id, None) if event.is_correction else True
             if is_wanted is False or self.is_outdated(event):
                 continue
-            if is_wanted is None and self._has_asked:
+            if is_wanted is None and (self._has_asked or is_erasure(event)):
                 self.learn([event])
             (selected if is_wanted or self._has_asked else skipped).append(event)
         if skipped:

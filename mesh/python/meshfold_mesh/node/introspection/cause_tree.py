@@ -14,7 +14,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.ids import event_id, parse_event_id
 from meshfold_mesh.node.introspection.lineage_walk import ASKS_MAX
 from meshfold_mesh.node.introspection.stored_causes import ParentRange, StoredCause, StoredCauses
-from meshfold_mesh.protocol.lineage import DEPTH_MAX, PAGE_CAUSES, Cause, unknown_event
+from meshfold_mesh.protocol.lineage import DEPTH_MAX, PAGE_CAUSES, Cause, RemovedCause, unknown_event
 
 __all__ = ("CauseTree",)
 
@@ -69,11 +69,21 @@ class CauseTree:
         below = self._next_level(results, depth, offset)
         causes = iter(await self._resolve([pending for some in below for pending in some], depth - 1))
         trees = [
-            _with_causes(result.cause, list(islice(causes, len(some))))
+            self._unless_removed(result, _with_causes(result.cause, list(islice(causes, len(some)))))
             for result, some in zip(results, below, strict=True)
         ]
         await self._add_chain_starts(trees, results)
         return trees
+
+    def _unless_removed(self, result: StoredCause, tree: Cause) -> Cause:
+        """No repair reaches a superseded result, so it goes with its input."""
+        for cause in tree.causes if result.is_superseded else ():
+            if isinstance(cause, RemovedCause):
+                return RemovedCause.of(tree.event, tree.route, cause.removed)
+            is_absent = not (cause.stored or cause.silent) and cause.missing in (None, "not_stored")
+            if is_absent and self._stored.is_purged(cause.event):
+                return RemovedCause.of(tree.event, tree.route, "purged")
+        return tree
 
     async def _merge(
         self, pending: _Pending, stored: StoredCause | None, depth: int, queries: Counter[bytes]
@@ -81,6 +91,8 @@ class CauseTree:
         """Return the stored event, or else what the running nodes know about it."""
         reason = stored.cause.missing if stored is not None and stored.is_final else None
         if stored is not None and (stored.cause.known or reason in ("denied", "local")):
+            return stored
+        if stored is not None and isinstance(stored.cause, RemovedCause):
             return stored
         if isinstance(pending, str):
             tag = parse_event_id(pending)[2]

@@ -14,7 +14,7 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.durable.lazy_log import LazyLog
 from meshfold_mesh.presence.discovery import Discovery
-from meshfold_mesh.protocol.lineage import Cause, LocatedRoute, ProvisionalCause, unknown_event
+from meshfold_mesh.protocol.lineage import Cause, LocatedRoute, ProvisionalCause, RemovedCause, unknown_event
 from meshfold_mesh.protocol.local_routes import LocalRoute
 from meshfold_mesh.protocol.value_preview import preview_event, preview_json
 
@@ -42,6 +42,7 @@ class StoredCause(NamedTuple):
     is_located: bool = False
     #: False if its route has mirrors, so that nodes may know it whatever the reason why it is missing
     is_final: bool = True
+    is_superseded: bool = False
 
 
 class StoredCauses:
@@ -85,6 +86,11 @@ class StoredCauses:
                 # The producer may have turned out to be on this machine.
                 results |= await self._find_own(tag, [key for key in rest if _is_local(results.get(key))])
         return results
+
+    def is_purged(self, event_id: str) -> bool:
+        """Return whether the route of an event that `find` has got was ever purged."""
+        located = self._routes.get(parse_event_id(event_id)[2])
+        return located is not None and located.purged_ms > 0
 
     async def newest(self, address: Address, count: int) -> dict[str, int]:
         """Return the result of `NewestEvents`. It is empty for a live or local route, or without permission.
@@ -201,14 +207,18 @@ class StoredCauses:
     async def _read(self, route: Route[Any], ids: list[str]) -> dict[str, StoredCause]:
         from meshfold_mesh.durable.history.lookup import EventLookup
 
-        unnamed: list[tuple[StoredCause, bytes, bytes, bool]] = []
+        events: list[StoredEvent] = []
         lookup = EventLookup(self._store.routes.scanner(route, BATCH_S), ids)
-        missing = await lookup.run(
-            lambda stored: unnamed.append(
-                (_cause_of(stored), stored.event.producer, stored.writer, stored.is_copy)
-            )
-        )
-        results: dict[str, StoredCause] = {}
+        missing = await lookup.run(events.append)
+        results = {
+            event_id: StoredCause(RemovedCause.of(event_id, route.text, "erased"), is_located=True)
+            for event_id in await lookup.erased(events)
+        }
+        unnamed = [
+            (_cause_of(stored), stored.event.producer, stored.writer, stored.is_copy)
+            for stored in events
+            if stored.event.id not in results
+        ]
         for event_id, reason in missing.items():
             result = _unknown([event_id], route=route.text, missing=reason)[event_id]
             results[event_id] = result._replace(is_located=lookup.has_run_of(event_id))
@@ -267,4 +277,10 @@ def _cause_of(stored: StoredEvent) -> StoredCause:
         value=preview_event(event if stored.has_value else None, preview_json) or None,
         stored=True,
     )
-    return StoredCause(cause, tuple(event.parent_ranges), event.causality, is_located=True)
+    return StoredCause(
+        cause,
+        tuple(event.parent_ranges),
+        event.causality,
+        is_located=True,
+        is_superseded=stored.is_superseded,
+    )

@@ -586,7 +586,9 @@ class StoreHandlers:
         # The end of a link gets no keys of other sites.
         mirrors = {} if sender.name.startswith(LINK_PREFIX) else self._catalog.mirrors.get(query.tag, {})
         sites = sorted(site for site, mirror in mirrors.items() if may_read(mirror))
+        purge = self._catalog.last_purge(query.tag)
         located = LocatedRoute(
+            purged_ms=purge[1] if purge is not None and may_read(purge[0]) else 0,
             mirror=mirrors[sites[0]].text if sites else "",
             sites=sites[:SITES_MAX],
             has_denied_mirror=len(sites) < len(mirrors),

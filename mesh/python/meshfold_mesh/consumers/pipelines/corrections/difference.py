@@ -9,7 +9,14 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.registry import Taint
 
-__all__ = ("Change", "changes_between", "has_same_value", "is_partial", "with_earlier_versions")
+__all__ = (
+    "Change",
+    "changes_between",
+    "has_same_value",
+    "is_partial",
+    "updates_between",
+    "with_earlier_versions",
+)
 
 #: Sums in another order differ by less than this share.
 TOLERANCE: Final = 1e-9
@@ -21,7 +28,8 @@ class Change(NamedTuple):
     """One event that a repair publishes."""
 
     #: `final`: the last update of a provisional result. `overlap`: it overlaps a withdrawn one
-    kind: Literal["addition", "overlap", "final", "replacement", "withdrawal"]
+    #: `update`: the result of an open window so far. `erasure`: see `add_erasures`
+    kind: Literal["addition", "overlap", "final", "update", "replacement", "withdrawal", "erasure"]
     #: the result, which for a withdrawal is the stored one
     event: Event[Any]
     stored: Event[Any] | None = None
@@ -32,6 +40,16 @@ class Change(NamedTuple):
     def marking(cls, stored: Event[Any]) -> Change:
         """Return the change that only taints a stored result."""
         return cls("final" if stored.provisional else "replacement", stored, stored, is_marked=True)
+
+    @property
+    def is_marking(self) -> bool:
+        """Whether it only taints a stored result."""
+        return self.is_marked and self.event is self.stored
+
+    @property
+    def is_new_value(self) -> bool:
+        """Whether it removes a stored result, or changes its value."""
+        return self.kind == "withdrawal" or self.stored is None or not has_same_value(self.stored, self.event)
 
 
 def is_partial(event: Event[Any]) -> bool:
@@ -110,6 +128,15 @@ def changes_between(stored: Iterable[Event[Any]], results: Iterable[Event[Any]])
                 yield Change("final", after, before)
             elif is_partial(before) != is_partial(after) or not has_same_value(before, after):
                 yield Change("replacement", after, before)
+
+
+def updates_between(shown: Iterable[Event[Any]], results: Iterable[Event[Any]]) -> Iterator[Change]:
+    """Yield what turns the provisional results of open windows into the recomputed ones so far."""
+    for change in changes_between(shown, results):
+        if change.kind == "withdrawal":
+            yield change
+        elif change.is_new_value and change.event.result_id is not None:
+            yield change._replace(kind="update")
 
 
 def with_earlier_versions(changes: Sequence[Change], withdrawn: Iterable[Event[Any]]) -> list[Change]:

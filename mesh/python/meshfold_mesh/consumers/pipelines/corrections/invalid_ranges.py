@@ -18,7 +18,7 @@ import msgspec
 
 from meshfold_mesh.consumers.ranges import LAST_NS, Keys, Range
 
-__all__ = ("RANGES_MAX", "Invalid", "InvalidRanges")
+__all__ = ("ERASED", "RANGES_MAX", "Invalid", "InvalidRanges")
 
 RANGES_MAX: Final = 1024
 #: The first and the longest wait between an invalidation and its repair.
@@ -26,6 +26,8 @@ WAIT_NS_MIN: Final = 10**9
 WAIT_NS_MAX: Final = 60 * 10**9
 #: From so many ranges on, one read of all devices is cheaper than a read for each.
 SHARED_READ_MIN: Final = 16
+#: Takes the place of the producer of an erasure. Merged ranges keep it.
+ERASED: Final = b"erased"
 
 #: `due`: it can be repaired. `awaited`: it also has a result that is provisional until then.
 #: `open`: the live graph has not closed its windows yet.
@@ -59,6 +61,8 @@ class Invalid(msgspec.Struct, array_like=True, eq=False):
         self.final_ns = min(self.final_ns, other.final_ns)
         self.attempts = min(self.attempts, other.attempts)
         self.is_loss &= other.is_loss
+        if other.producer == ERASED:
+            self.producer = ERASED
         if other.state == "awaited":
             self.state = "awaited"
 

@@ -83,6 +83,8 @@ class Reach:
         self.outcome: Final[Outcome] = (
             "closed" if steps.is_closed else "marked" if steps.is_unbounded else "recomputed"
         )
+        #: whether a window publishes its result so far
+        self.has_updates: Final = steps.has_updates
         #: whether a stage gives the items other times than the index knows
         self.retimes: Final = any(step.stage.retimes for step in self.steps)
         #: whether only the data can tell how far a cause reaches
@@ -147,6 +149,7 @@ class _Steps:
         self.known: dict[tuple[str, int], Step] = {}
         self.is_closed = False
         self.is_unbounded = False
+        self.has_updates = False
 
     def writing(self, route: Route[Any]) -> list[Source]:
         wiring = self._wiring
@@ -164,6 +167,7 @@ class _Steps:
             sources += self.writing(source)
         for name in dict.fromkeys(wiring.writers.get(route, ())):
             info = wiring.operators[name]
+            self.has_updates |= any(stage.config.get("update_every") for stage in info.stages)
             sources += (self._step(name, side.stage) for side in info.sides if side.route == route)
             if info.sink == route:
                 sources += self._entering(name, len(info.stages), None)

@@ -16,6 +16,7 @@ from meshfold_mesh.consumers.pipelines.corrections.difference import (
     Change,
     changes_between,
     is_partial,
+    updates_between,
     with_earlier_versions,
 )
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
@@ -140,6 +141,8 @@ class RepairPlan(NamedTuple):
     doubtful: Sequence[Range] = ()
     #: see `Invalid`
     is_loss: bool = False
+    #: whether an erasure is among its causes
+    is_erasure: bool = False
 
 
 @dataclass(slots=True)
@@ -250,7 +253,24 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
         selected = recomputed.covered._replace(since_ns=since_ns)
         withdrawn = await store.read_withdrawals(plan.output, selected)
         outcome.changes = with_earlier_versions(outcome.changes, withdrawn)
+    is_whole = not (outcome.may_return or inputs.expired - plan.wiring.table_inputs)
+    updates = _updates(plan, stored, recomputed, lambda own: is_invalid(own) and not is_due(own))
+    outcome.changes += updates if is_whole else ()
     return outcome
+
+
+def _updates(
+    plan: RepairPlan, stored: StoredRange, recomputed: Recomputed, is_open: Callable[[Event[Any]], bool]
+) -> Iterator[Change]:
+    """Yield the changes of what open windows show so far."""
+    if not (plan.reach.has_updates or plan.is_erasure):
+        return
+    shown = (own for own in stored.events if own.provisional and is_open(own))
+    final = {(key_text(own), own.time) for own in stored.events if not own.provisional}
+    for change in updates_between(shown, filter(is_open, recomputed.results)):
+        is_new = plan.reach.has_updates and (key_text(change.event), change.event.time) not in final
+        if change.stored is not None or is_new:
+            yield change
 
 
 async def _mark(plan: RepairPlan, store: Store) -> RepairOutcome:

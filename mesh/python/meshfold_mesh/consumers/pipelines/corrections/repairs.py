@@ -26,6 +26,7 @@ from meshfold_core.record_codec import VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change
 from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
+    ERASED,
     RANGES_MAX,
     Invalid,
     InvalidRanges,
@@ -104,6 +105,8 @@ class Repairs:
         self.is_rebuilding = False
         #: The time from which a rewind publishes results. Earlier runs have dealt with the ones before it.
         self.rewound_ns = FIRST_NS
+        #: the producers of the erasures that the inputs have had since the last `collect`
+        self.erasers: set[bytes] = set()
         self._spans_ns: dict[str, int] = {}
         #: the repair that has ended, and those of its changes that no checkpoint has yet
         self._ended: tuple[RepairPlan, RepairOutcome] | None = None
@@ -196,6 +199,7 @@ class Repairs:
                 if tag in addresses:
                     origin: _Found = "loss" if gap.cause in ("lost", "rebuild", "before_start") else "stage"
                     self._add_cause(addresses[tag], Range.of_gap(gap), producer, origin)
+        self.erasers.clear()
 
     def _add_cause(self, address: str, cause: Range, producer: bytes, place: _Found) -> None:
         results = self._outputs[address][1].affected(cause, at_input=place == "input")
@@ -208,6 +212,8 @@ class Repairs:
             now_ns = self._now_ns()
             invalid = Invalid(address, results._replace(since_ns=since_ns), cause.until_ns, producer, now_ns)
             invalid.is_loss = place == "loss"
+            if producer in self.erasers:
+                invalid.producer = ERASED
             if self.is_rebuilding:
                 # An earlier run has repaired the results that are final.
                 invalid = replace(invalid, producer=_REPLAYED, state="open", final_ns=results.until_ns)
@@ -238,6 +244,14 @@ class Repairs:
         rest = invalid.results._replace(since_ns=since_ns)
         return replace(invalid, results=rest) if since_ns <= rest.until_ns else None
 
+    def take_erased_state(self) -> bool:
+        """Return whether open windows hold erased input, once all erasures are repaired. Only once."""
+        erased = [own for own in self.invalid if own.producer == ERASED]
+        if not erased or self.invalid.taken or any(own.state != "open" for own in erased):
+            return False
+        self.invalid.keep(lambda own: replace(own, producer=b"") if own.producer == ERASED else own)
+        return self.covers_all
+
     def hold_back(self, output: OutputBatch, *, is_prompt: bool) -> OutputBatch:
         """Return a batch of live results in which those of invalid ranges are provisional or tainted.
 
@@ -252,7 +266,10 @@ class Repairs:
         #: by key: the last result of this batch that is awaited
         awaited: dict[str | None, Invalid] = {}
         now_ns = self._now_ns()
-        for event in batch_events(route, output.meta, None, bytes(8), bytes(8), ()):
+        events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
+        if reach.has_updates and reach.outcome == "recomputed":
+            self._check_updates(output.address, events)
+        for event in events:
             key = key_text(event)
             if event.provisional or (invalid := find(key, event.time) or awaited.get(key)) is None:
                 continue
@@ -276,6 +293,17 @@ class Repairs:
         if not (provisional or partial):
             return output
         return replace(output, meta=hold_back_batch(output.meta, provisional, partial))
+
+    def _check_updates(self, address: str, events: Sequence[Event[Any]]) -> None:
+        """Have the results so far recomputed that may come from a wrong state."""
+        find = self.invalid.covering(address)
+        now_ns = self._now_ns()
+        for results in {
+            Range(invalid.results.keys, event.time, event.time)
+            for event in events
+            if event.provisional and (invalid := find(key_text(event), event.time)) and not invalid.is_loss
+        }:
+            self.invalid.add(Invalid(address, results, results.until_ns, b"", now_ns), now_ns, wait_ns=0)
 
     # Repairing
 
@@ -319,7 +347,8 @@ class Repairs:
                 results = results._replace(until_ns=min(results.until_ns, end_ns))
             final = self._final(address, results.keys)
             is_marking = reach.outcome == "marked" or taken[0].attempts > ATTEMPTS_MAX
-            if results.since_ns > final.latest_ns and not is_marking:
+            is_erasure = any(own.producer == ERASED for own in taken)
+            if results.since_ns > final.latest_ns and not (is_marking or is_erasure or reach.has_updates):
                 self.invalid.finish()
                 for own in taken:
                     waits = replace(own, state="open", final_ns=own.results.since_ns, attempts=0)
@@ -344,6 +373,7 @@ class Repairs:
                     if (keys := reach.keys_of(input_route, own.keys)) is not None
                 ],
                 all(own.is_loss for own in taken),
+                is_erasure,
             )
         return None
 
@@ -390,32 +420,41 @@ class Repairs:
             return []
         plan, outcome = self._ended
         changes: list[Change] = []
-        while self._changes and len(changes) < CHANGES_MAX and (room_bytes > 0 or not changes):
+        while self._changes and (
+            # A result that stays is published together with the erasure of its earlier versions.
+            not changes
+            or _follows(changes[-1], self._changes[0])
+            or (len(changes) < CHANGES_MAX and room_bytes > 0)
+        ):
             changes.append(self._changes.popleft())
             room_bytes -= changes[-1].event.payload_size + 256
-        finals = self._publish(plan.output, changes)
+        finals, updates = self._publish(plan.output, changes)
         self._counters["corrected"] += len(changes) - len(finals)
         if not self._changes:
             self._ended = None
             self._counters["repairs"] += 1
             self._continue(plan, outcome)
-        return [replace(own, meta=finalize_batch(own.meta, finals)) if finals else own for own in take()]
+        outputs = [replace(own, meta=finalize_batch(own.meta, finals)) if finals else own for own in take()]
+        return [replace(o, meta=hold_back_batch(o.meta, updates, set())) if updates else o for o in outputs]
 
-    def _publish(self, route: Route[Any], changes: Sequence[Change]) -> dict[int, Event[Any]]:
-        """Return the provisional results that the events make final, by the numbers of those."""
+    def _publish(
+        self, route: Route[Any], changes: Sequence[Change]
+    ) -> tuple[dict[int, Event[Any]], set[int]]:
+        """Return the provisional results that the events replace, by the numbers of those.
+
+        The second value has the numbers of the events that are provisional themselves.
+        """
         finals: dict[int, Event[Any]] = {}
-        for (is_final, is_marked), run in groupby(changes, lambda own: (own.kind == "final", own.is_marked)):
+        updates: set[int] = set()
+        for taints, run in groupby(changes, _taints_of):
             alike = list(run)
-            taints = [*[Taint.STATE_RECOMPUTED] * (not is_final), *[Taint.STATE_PARTIAL] * is_marked]
-            revisions: list[_Revision] = [
-                ("addition", own.event, None) if own.kind == "final" else (own.kind, own.event, own.stored)
-                for own in alike
-            ]
-            events = publish_revisions(self._graph, route, revisions, taints)
+            events = publish_revisions(self._graph, route, list(map(_revision_of, alike)), taints)
             for event, own in zip(events, alike, strict=True):
-                if is_final and own.stored is not None:
-                    finals[event.seq] = own.stored
-        return finals
+                if own.kind in ("final", "update"):
+                    finals[event.seq] = own.stored or event
+                if own.kind == "update":
+                    updates.add(event.seq)
+        return finals, updates
 
     def _continue(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
         """Replace the ranges of a repair by what is left of them."""
@@ -451,6 +490,27 @@ class Repairs:
                 if (time_ns := outcome.open_ns.get(key)) is not None and results.has(key, time_ns):
                     own = Range(Keys("key", key), time_ns, results.until_ns)
                     self.invalid.add(replace(waits, results=own, final_ns=time_ns), now_ns)
+
+
+def _follows(before: Change, change: Change) -> bool:
+    return before.kind == "erasure" and change.kind != "erasure"
+
+
+def _taints_of(change: Change) -> list[Taint]:
+    if change.kind == "erasure":
+        return [Taint.STATE_ERASED]
+    is_first = change.kind in ("final", "update")
+    return [*[Taint.STATE_RECOMPUTED] * (not is_first), *[Taint.STATE_PARTIAL] * change.is_marked]
+
+
+def _revision_of(change: Change) -> _Revision:
+    match change.kind:
+        case "final" | "update":
+            return "addition", change.event, None
+        case "erasure":
+            return "withdrawal", change.event, change.stored
+        case kind:
+            return kind, change.event, change.stored
 
 
 def _unsettled(invalid: Invalid, end_ns: int, outcome: RepairOutcome) -> list[Keys]:

@@ -71,7 +71,7 @@ class MissingInput(msgspec.Struct, array_like=True):
         return max((gap.until_ns for gap in gaps if gap.address in addresses), default=0)
 
     def add_removed(self, states: Mapping[str, RouteState], replay: Rewind, start_ns: int) -> None:
-        """Add the events that had expired, or were purged, when a replay started.
+        """Add the events that had expired when a replay started.
 
         A reader would find their gap only at the next entry of their writer, which may not have any.
 
@@ -81,17 +81,10 @@ class MissingInput(msgspec.Struct, array_like=True):
             return
         self.estimated = []
         for address, state in states.items():
-            count = replay.passed.passed.get(address)
-            is_purged = (
-                count is not None
-                and count.generation == state.generation
-                and count.seq < state.newest.seq
-                and count.events > state.events + state.expired_events
-            )
             # The reader reports the losses of other routes, with their times.
             if state.is_incomplete and is_mirror(address) and replay.began_ns > start_ns:
                 self.add(InputGap(address, replay.began_ns))
-            is_estimated = is_purged or (state.expired_events and not state.expired_ns)
+            is_estimated = state.expired_events and not state.expired_ns
             newest_ns = min(replay.began_ns, state.newest.time_ns or replay.began_ns)
             if (until_ns := newest_ns if is_estimated else state.expired_ns) > start_ns:
                 self.add(InputGap(address, until_ns), "removed")

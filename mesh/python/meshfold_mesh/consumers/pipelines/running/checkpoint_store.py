@@ -9,17 +9,18 @@ from meshfold_core.history.gap import Gap as HistoryGap
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_core.model.versions import in_first_order
+from meshfold_core.model.versions import in_first_order, is_erasure
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.pipelines.corrections.repair import OF_OWN_KEYS, StoredRange
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.ranges import Keys, Range, joined_key, key_text
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, joined_key, key_text
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import uncovered
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.earlier_runs import QUERY_S
 from meshfold_mesh.durable.history.cursor import Cursor
+from meshfold_mesh.durable.history.erased import erased_events, stored_versions
 from meshfold_mesh.durable.history.reader import HistoryReader
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
@@ -32,6 +33,7 @@ __all__ = ("CheckpointStore",)
 
 #: The reasons for which the store lacks events that a task may have read. The others were reported to it.
 _LOSSES: Final = ("lost", "no_key", "schema")
+_EVERYTHING: Final = Range(ALL_KEYS, FIRST_NS, LAST_NS)
 
 type _Select = Callable[[Batch, list[Event[Any]]], list[Event[Any]]]
 
@@ -76,6 +78,8 @@ class CheckpointStore:
         self._has_others = False
         #: the events that it has read, and that a stage of the task may have dropped
         self.dropped: list[Event[Any]] = []
+        #: what `read_input` has read of each input
+        self._inputs: dict[Route[Any], Range] = {}
         self._context = context
         self._state = state
         self._offset = offset.copy()
@@ -99,7 +103,7 @@ class CheckpointStore:
         return scanner, Selection(selected.since_ns, min(selected.until_ns + 1, 2**63 - 1), key, device)
 
     async def _read(
-        self, route: Route[Any], selected: Range, select: _Select, *, replaced: bool = False
+        self, route: Route[Any], selected: Range, select: _Select, *, is_raw: bool = False
     ) -> StoredRange:
         keys = selected.keys
         scanner, selection = self._query(route, selected)
@@ -115,7 +119,7 @@ class CheckpointStore:
         if (index := await scanner.run(scanner.index)) is None:
             return StoredRange([])
         cursor = Cursor()
-        reader = HistoryReader(scanner, selection, cursor, replaced=replaced, select=select_keys)
+        reader = HistoryReader(scanner, selection, cursor, is_raw=is_raw, select=select_keys)
         gaps = await reader.run(take) or []
         index = await scanner.run(scanner.index) or index
         first_retained = {gap.route: gap.until for gap in gaps if gap.reason == "expired"}
@@ -151,6 +155,7 @@ class CheckpointStore:
     async def read_input(self, route: Route[Any], selected: Range) -> StoredRange:
         """See `Store.read_input`. Dead letters are gaps, because one may have crashed the process."""
         state = self._state
+        self._inputs[route] = selected.union(self._inputs.get(route, selected))
         outboxes = self._context.log.outboxes
         own = {rows: rows.written for rows in outboxes.readable if route.addr.covers(rows.address)}
         await poll_until(lambda: all(rows.is_local or rows.sent >= last for rows, last in own.items()))
@@ -239,9 +244,28 @@ class CheckpointStore:
 
     async def read_withdrawals(self, route: Route[Any], selected: Range) -> list[Event[Any]]:
         """See `Store.read_withdrawals`."""
-        versions = (await self._read(route, selected, self._is_published(route), replaced=True)).events
+        versions = (await self._read(route, selected, self._is_published(route), is_raw=True)).events
         corrections = sorted((own for own in versions if own.replaces), key=lambda own: own.version)
-        return [own for own in {own.replaces: own for own in corrections}.values() if own.withdrawn]
+        newest = {own.replaces: own for own in corrections}
+        # Only provisional updates precede the other erasures, so their results are still to come.
+        final = {own.id for own in versions if not own.provisional}
+        return [
+            own for first, own in newest.items() if own.withdrawn and (first in final or not is_erasure(own))
+        ]
+
+    async def read_erased(self, route: Route[Any]) -> list[Event[Any]]:
+        """See `VersionStore.read_erased`."""
+        if not route.has_history:
+            return []
+        is_whole = self._state.repairs.covers_all and route in self._inputs
+        scanner, selection = self._query(route, self._inputs[route] if is_whole else _EVERYTHING)
+        return await scanner.run(partial(erased_events, scanner, selection))
+
+    async def read_versions(self, route: Route[Any], selected: Range) -> list[Event[Any]]:
+        """See `VersionStore.read_versions`."""
+        scanner, selection = self._query(route, selected)
+        events = await scanner.run(partial(stored_versions, scanner, selection, self._is_published(route)))
+        return [event for event in events if selected.keys.has(key_text(event))]
 
 
 def _time(event: Event[Any]) -> int:

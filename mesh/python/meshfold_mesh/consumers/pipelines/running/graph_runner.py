@@ -518,6 +518,7 @@ class GraphRunner(TaskRunner):
                 steps.caught_up()
             if self.state.replay.is_active:
                 # Check without an item, too: the last events to replay may have expired.
+                await self._rewinder.learn_purges()
                 async with steps.between_steps:
                     self._rewinder.end_if_replayed()
             self._rewinder.check_backlog()
@@ -548,11 +549,16 @@ class GraphRunner(TaskRunner):
             async with self._steps.between_steps:
                 timer_s = self.state.advance()
                 check_s = self._repairs.check()
+                is_rebuilding = self._rewinder.rebuild_erased_state()
             if (repair_s := self._repairs.due_s) < math.inf:
                 self._commit_in(repair_s)
             if timer_s is not None and self.task.uses_clock:
                 self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
-            if (self.task.is_paused() and self.state.outputs.are_pending) or self._has_due_list:
+            if (
+                (self.task.is_paused() and self.state.outputs.are_pending)
+                or self._has_due_list
+                or is_rebuilding
+            ):
                 self._commit_now()
             if self._has_new_dead_letters:
                 self._commit_in(QUIET_S_MIN)

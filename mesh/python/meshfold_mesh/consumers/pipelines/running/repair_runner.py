@@ -12,6 +12,7 @@ from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.gap_records import Uncorrected
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change
+from meshfold_mesh.consumers.pipelines.corrections.erasure import add_erasures
 from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, RepairPlan, repair
 from meshfold_mesh.consumers.pipelines.corrections.repairs import RETRIES_NS
 from meshfold_mesh.consumers.pipelines.running.checkpoint_store import CheckpointStore
@@ -131,6 +132,8 @@ class RepairRunner:
                 await self._checkpoints.wait_until_stored()
                 began_s = self._now()
                 outcome = await repair(plan, store)
+                if plan.is_erasure:
+                    await add_erasures(plan, store, outcome)
             except MeshfoldError as error:
                 self._failed(error)
             else:

@@ -4,11 +4,13 @@ Each change ends the run. Its last checkpoint has the offset from which the next
 """
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from typing import Any, Final
 
 from msgspec import structs
 
+from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.commands import input_counts, moved, skipped_events
@@ -26,6 +28,7 @@ from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
+from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocateRoute
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
 from meshfold_native import waiting_origins
 
@@ -59,6 +62,8 @@ class Rewinder:
         self._drained_events = 0
         self._reported_ns = 0
         self._has_read_backlog = asyncio.Event()
+        #: by address: when an input was last purged, as far as it has asked the voters
+        self._purged_ns: dict[str, int] = {}
 
     @property
     def _now_ns(self) -> int:
@@ -107,6 +112,18 @@ class Rewinder:
             self._end(current, current.passed)
         elif current is not None and current.is_silent:
             self._add_unreplayable(current, lambda name, _: state.rebuild.lacks_stored_input(name))
+
+    def rebuild_erased_state(self) -> bool:
+        """Rebuild the state if open windows hold erased input. Return whether that ends the run."""
+        state = self._state
+        if self._steps.has_stopped or state.replay.is_active or not state.repairs.take_erased_state():
+            return False
+        rewind = Rewind(self._passed, self._now_ns)
+        if not self._can_rebuild(rewind):
+            return False
+        state.clear("state")
+        self._begin(rewind)
+        return True
 
     def _add_unreplayable(self, rewind: Rewind, is_affected: Callable[[str, set[Route[Any]]], bool]) -> None:
         """Give a gap to the rebuilt operators with an input that a rewind cannot replay."""
@@ -305,6 +322,18 @@ class Rewinder:
             return 0
         return start.position.event_time_ns or 0
 
+    async def learn_purges(self) -> None:
+        """At the end of a replay, ask the voters whether the input that it has not found was purged."""
+        rewind = self._state.replay.rewind
+        if rewind is None or not (self._context.log.reachable and self._inputs.is_replayed(rewind)):
+            return
+        unread = rewind.unread(self._inputs.offset(), self._state.rebuild.replayed_inputs)
+        with contextlib.suppress(MeshfoldError):
+            for address in unread.keys() - self._purged_ns.keys():
+                query = LocateRoute(parse_address(address).tag)
+                located = await self._context.voters.ask(DURABLE_LOCATE, query)
+                self._purged_ns[address] = located.purged_ms * 10**6
+
     def end_if_replayed(self) -> None:
         """End the rewind or the backfill of this run if nothing is left to replay."""
         if self._steps.has_stopped or self._state.task.is_paused():
@@ -335,7 +364,11 @@ class Rewinder:
         self._drained_at = self._drained_at or now
         read = self._inputs.offset()
         rebuild = self._state.rebuild
-        unread_ns = rewind.unread(read, self._state.rebuild.replayed_inputs)
+        unread_ns = {
+            address: written_ns
+            for address, written_ns in rewind.unread(read, rebuild.replayed_inputs).items()
+            if written_ns > self._purged_ns.get(address, 0)
+        }
         if rebuild.awaits_refill(unread_ns):
             if not self._context.log.reachable:
                 self._drained_at = now

@@ -89,6 +89,9 @@ USAGE_RECORD: Final = Codec(
 #: Beyond this number, the oldest tombstones are removed.
 TOMBSTONES_MAX: Final = 16_384
 _WRITERS_BY_TAG: Final = Index(f"{PREFIX}writer/", lambda key, _: [key.rpartition("/")[2]])
+_TOMBSTONES_BY_ROUTE: Final = Index(
+    f"{PREFIX}purged/", lambda key, _: [Address.parse(key.split("/")[-2]).tag]
+)
 _TOMBSTONE: Final = Codec("control.tombstone", Tombstone)
 _CAPACITY: Final = Codec("control.capacity", int)
 _QUOTAS: Final = Codec("control.quotas", dict[str, int])
@@ -331,6 +334,7 @@ class StoreCatalog:
         self._log = log
         self.rules = rules
         log.state.add_index(_WRITERS_BY_TAG)
+        log.state.add_index(_TOMBSTONES_BY_ROUTE)
         #: the addresses of all routes, including the live ones
         self.declared = AddressIndex()
         #: the addresses of the durable routes, and the same by their tags
@@ -538,6 +542,12 @@ class StoreCatalog:
     def tombstone(self, address: str, tag: bytes) -> Tombstone | None:
         """What the last purge of a route has removed of a writer."""
         return self._get(f"purged/{address}/{tag.hex()}", _TOMBSTONE)
+
+    def last_purge(self, route_tag: bytes) -> tuple[Address, int] | None:
+        """The route with a tag, and the Unix time in ms of its last purge, if it has had one."""
+        keys = list(self._log.state.find(_TOMBSTONES_BY_ROUTE, route_tag))
+        times_ms = [_TOMBSTONE.decode(self._log.state.values[key].value).purged_ms for key in keys]
+        return (Address.parse(keys[0].split("/")[-2]), max(times_ms)) if keys else None
 
     def last_removal_seq(self, generation: str) -> int:
         """Where the stream ended when a route was last removed in a generation, or 0."""

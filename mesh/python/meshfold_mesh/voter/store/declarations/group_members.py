@@ -15,13 +15,16 @@ from meshfold_core.errors import NotLeader, StoreUnavailable, TooLarge
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.consumer_names import allow_running
 from meshfold_mesh.protocol.cut_off import CutOff
 from meshfold_mesh.protocol.producer_groups import (
     CORRECTORS,
     DURABLE_GROUPS,
     DURABLE_JOIN_CORRECTORS,
+    DURABLE_JOIN_ERASERS,
     DURABLE_JOIN_GROUP,
+    ERASERS,
     GROUPS_MAX,
     GroupsQuery,
     JoinCorrectors,
@@ -88,6 +91,7 @@ class GroupMembers:
         log.state.observe(RULES_KEY, lambda *_: self.due.set())
         handlers.serve(DURABLE_JOIN_GROUP, self._join)
         handlers.serve(DURABLE_JOIN_CORRECTORS, self._join_correctors)
+        handlers.serve(DURABLE_JOIN_ERASERS, self._join_erasers)
         handlers.serve(DURABLE_GROUPS, self._groups)
 
     def start(self, scope: Scope) -> None:
@@ -117,6 +121,19 @@ class GroupMembers:
                     await self._add(sender, address, GroupMembership(group, ""))
                     return JoinedCorrectors(group_id(self._fingerprint, group))
         return JoinedCorrectors(None)
+
+    async def _join_erasers(self, sender: Identity, query: JoinCorrectors) -> JoinedCorrectors:
+        address = Address.parse(query.route)
+        async with self._changing:
+            await self._catalog.lead()
+            if not self._may_erase(sender, address):
+                return JoinedCorrectors(None)
+            await self._add(sender, address, GroupMembership(ERASERS, ""))
+        return JoinedCorrectors(group_id(self._fingerprint, ERASERS))
+
+    def _may_erase(self, node: Identity, address: Address) -> bool:
+        is_corrector = CORRECTORS in self._correcting_groups(node.name, address)
+        return is_corrector and administers(self._book, node, [address.text])
 
     async def _add(self, sender: Identity, address: Address, joined: GroupMembership) -> None:
         if self._catalog.writer(address.text, sender.tag) is None:
@@ -203,6 +220,9 @@ class GroupMembers:
 
     def _lost(self, address: Address, tag: bytes, record: GroupsRecord) -> list[GroupMembership]:
         def is_permitted(membership: GroupMembership) -> bool:
+            if membership.group == ERASERS:
+                writer = self._catalog.writer(address.text, tag)
+                return writer is not None and self._may_erase(Identity.parse(writer.identity), address)
             if not membership.consumer:
                 return membership.group == self._api_group(
                     record.node, address

@@ -26,7 +26,7 @@ function cause(event, marks) {
         ${event.reported_by && badge(`reported by ${event.reported_by}`, "warn")}
         ${event.operator && html`<span>by ${event.operator}</span>`}
         ${resultMarks(event.event, marks[event.event], event.taints)}
-        ${!event.known && (event.silent?.length ? badge("no response", "bad") : badge(MISSING[event.missing] ?? "causes unknown", "warn"))}
+        ${!event.known && (event.silent?.length ? badge("no response", "bad") : badge(event.removed ?? MISSING[event.missing] ?? "causes unknown", "warn"))}
         ${event.truncated && badge(`${event.causes.length} of ${event.parents ?? "its"} causes`, "warn")}
         <a class="when" href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
       </div>
