@@ -209,6 +209,12 @@ def test_a_missing_permission_is_named_until_a_rewind_has_it() -> None:
         _, site = await mesh.start(billing(width="1d"), "site-1")
         async for hour in hours(mesh, [0, 1, 2, 24]):
             if hour == 2:
+                # The successor of a node without a role inherits no permission.
+                await mesh.stop("centre")
+                await mesh.apply(RULES.replace('centre = ["centre"]', "centre = []"))
+                await mesh.command("node retire centre --nothing-unsent")
+                await mesh.command("consumer unregister bills --node centre --yes")
+                await mesh.apply(RULES)
                 await mesh.replace("centre")
             await site.publish(KWH.of(site.name), 10)
         await mesh.restart("centre")
@@ -288,7 +294,7 @@ def test_a_consumer_of_many_devices_has_no_lag_after_a_refill() -> None:
     simulate(scenario, rules=MAY_REPLAY, grace="30d")
 
 
-def test_late_events_for_the_results_of_a_replaced_node_stay_reported_after_a_rewind() -> None:
+def test_a_rewind_corrects_the_results_of_a_replaced_node() -> None:
     async def scenario(mesh: SimulatedMesh) -> None:
         _, site = await mesh.start(billing(closed_after="0s"), "site-1")
         times_ns: list[int] = []
@@ -300,10 +306,8 @@ def test_late_events_for_the_results_of_a_replaced_node_stay_reported_after_a_re
         for hour in (0, 3):
             await site.publish(KWH.of(site.name), 5, time=times_ns[hour], until="broker")
         assert await follow(mesh, (await findings(mesh))[0]) == "rewind"
-        (finding,) = await findings(mesh)
-        assert await rows(mesh, BILLS) == [10, 10, 10, 15]
-        assert "the node that it has replaced" in finding.text
-        assert await follow(mesh, finding) == "accept-loss"
+        assert not await findings(mesh)
+        assert await rows(mesh, BILLS) == [15, 10, 10, 15]
 
     simulate(scenario, rules=MAY_REPLAY, grace="30d")
 

@@ -130,8 +130,7 @@ async def test_a_successor_corrects_the_readings_of_the_node_that_it_replaces(si
     north, office = await simulated_mesh.start("north", "office")
     events = [await north.publish(KWH, float(n), time=AT + n, id=n, until="broker") for n in range(3)]
     north = await simulated_mesh.replace("north")
-    # Without `reads_since`, it cannot compare the values.
-    assert (await north.publish(KWH, 0.0, time=AT, id=0)).replaces == events[0].id
+    assert await north.publish(KWH, 0.0, time=AT, id=0) is None
     await north.publish(KWH, 11.0, time=AT + 1, id=1)
     await north.withdraw(KWH, events[2].id)
     assert (await office.history(KWH)).values == [0.0, 11.0]

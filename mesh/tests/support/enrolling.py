@@ -106,6 +106,9 @@ class Mesh:
     def check_name(self, name: str, node_pub: bytes) -> None:
         """Every name is free here."""
 
+    def successor_roles(self, name: str) -> tuple[str, ...]:
+        return ()
+
     def predecessors(self, name: str) -> None:
         """Nobody is retired here."""
 

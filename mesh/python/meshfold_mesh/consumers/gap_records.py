@@ -242,6 +242,12 @@ class GapRecords(msgspec.Struct, array_like=True):
             record = _Record(DENIED, route, "", 0, END_OF_TIME_NS, now_ns, "filled", END_OF_TIME_NS)
             self.records.setdefault(f"{DENIED} {route}".encode(), record)
 
+    def add_lost_letters(self, route: str, now_ns: int) -> None:
+        """Record that the dead letters were on the disk of a node that this one replaces."""
+        self.records[b"lost letters"] = _Record(
+            "lost_letters", route, "", 0, now_ns, now_ns, marked_ns=now_ns
+        )
+
     def expire_denied(self, route: str, expired_ns: int) -> None:
         """Record that no rewind finds the denied events of a route, if they were stored before a time."""
         record = self.records.get(f"{DENIED} {route}".encode())

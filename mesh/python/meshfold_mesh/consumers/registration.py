@@ -5,6 +5,7 @@ A task works without the voters. After a crash, its record can be a minute old.
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from typing import Final, NoReturn
 
 import msgspec
@@ -12,10 +13,12 @@ import msgspec
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
 from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader, WiringError
 from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.resume_point import RESUME_POINT
 from meshfold_mesh.consumers.runner import RunContext, TaskRunner
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_REGISTER,
     OUTPUTS_MAX,
+    RESUME_BYTES_MAX,
     SECOND_NODE,
     TASK_PROGRESS,
     ConsumerCommand,
@@ -70,6 +73,9 @@ class Registration:
         self._refusal: WiringError | None = None
         #: see `PendingCommand.closed_ns`; None until the voters have responded
         self._closed_ns: int | None = None
+        #: The newest resume point whose results the broker has, and a later one with the check for that.
+        self._resume = b""
+        self._next_resume: tuple[bytes, Callable[[], bool]] | None = None
 
     async def begin(self, runner: TaskRunner) -> None:
         """Report a run from now on. In the first one, and under a new lease, wait a moment for a command.
@@ -146,9 +152,25 @@ class Registration:
                     await runner.seek(command)
             await self._has_command.wait()
 
+    def _resume_point(self, runner: TaskRunner | None) -> bytes:
+        """A successor does not publish the results before it again, so none may be only on this disk."""
+        self._confirm_resume_point()
+        if runner is not None and runner.checkpoints.is_local and runner.definition.can_resume:
+            saved = runner.checkpoints.state.parts
+            point = runner.definition.resume_point(saved, runner.saved_offset(), runner.dead.events)
+            if point is not None and len(encoded := RESUME_POINT.encode(point)) <= RESUME_BYTES_MAX:
+                self._next_resume = encoded, runner.checkpoints.storage_check()
+                self._confirm_resume_point()
+        return self._resume
+
+    def _confirm_resume_point(self) -> None:
+        if self._next_resume is not None and self._next_resume[1]():
+            self._resume = self._next_resume[0]
+
     def _request(self) -> RegisterTask | None:
+        resume = self._resume_point(self._runner)
         if (runner := self._runner) is None:
-            return self._final
+            return self._final and msgspec.structs.replace(self._final, resume=resume)
         task = runner.definition
         progress = msgspec.structs.replace(
             runner.progress(runner.saved_offset()),
@@ -164,9 +186,7 @@ class Registration:
             task.kind == "pipeline" and not token and task.inputs and not any(r.local for r in task.inputs)
         )
         stored = {route.address for route in task.outputs if is_sole and route.is_durable and not route.local}
-        return RegisterTask(
-            task.name.consumer, task.name.task, task.kind, token, encoded, sorted(stored)[:OUTPUTS_MAX]
-        )
+        return RegisterTask(*task.name, task.kind, token, encoded, sorted(stored)[:OUTPUTS_MAX], resume)
 
     async def _report_regularly(self) -> None:
         quiet_s = 0.0

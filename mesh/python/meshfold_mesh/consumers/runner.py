@@ -29,7 +29,8 @@ from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.producer_shares import ProducerShares
 from meshfold_mesh.consumers.recent_losses import LOSS_TIMES
-from meshfold_mesh.durable import DurableLog, ReaderOffset
+from meshfold_mesh.consumers.resume_point import TaskResumePoint
+from meshfold_mesh.durable import DurableLog, ProducerId, ReaderOffset
 from meshfold_mesh.durable.options import ShareOptions
 from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.member.consumer_names import TaskName
@@ -46,6 +47,7 @@ from meshfold_mesh.protocol.consumers import (
 from meshfold_mesh.protocol.gaps import TaskGaps
 from meshfold_mesh.protocol.node_queries import OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.protocol.succession import replaced_tags
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_native import accept_gaps
 
@@ -55,7 +57,9 @@ __all__ = (
     "RunContext",
     "TaskDefinition",
     "TaskRunner",
+    "continued_nodes",
     "producer_shares",
+    "task_producers",
 )
 
 AskReader = Callable[[str, OffsetQuery], Awaitable[ReadOffset | None]]
@@ -142,6 +146,28 @@ class TaskDefinition(ABC):
     ) -> dict[str, bytes]:
         """Return the parts that replace a checkpoint which cannot be restored."""
         return {}
+
+    # For a `Succession`
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether another node can continue it, because the broker has all its inputs."""
+        return self.kind != "queue" and bool(self.inputs) and not any(route.local for route in self.inputs)
+
+    @abstractmethod
+    def resume_point(
+        self, saved: Mapping[str, bytes], offset: ReaderOffset, dead: int
+    ) -> TaskResumePoint | None:
+        """Return the summary of a checkpoint with an offset and some dead events, unless it has not begun."""
+
+    @abstractmethod
+    async def resumed(
+        self, context: RunContext, checkpoints: Checkpoints, point: TaskResumePoint
+    ) -> dict[str, bytes] | None:
+        """Return the parts of a checkpoint that continues at a point, or None to start as a new consumer.
+
+        It raises the errors of `LogReader.poll`.
+        """
 
     # For a `Handover`
 
@@ -407,6 +433,16 @@ class TaskRunner(ABC):
 def _expired_ns(route: Route[Any], now_ns: int) -> int:
     """Return the time before which the stored events of a route have expired."""
     return int(max(0, now_ns - (ShareOptions.of(route).retention.age_s or math.inf) * 10**9))
+
+
+def continued_nodes(context: RunContext, inputs: Sequence[Route[Any]]) -> list[bytes]:
+    """Return the tags of the predecessors whose results a task can compute again from its inputs."""
+    return [] if any(route.local for route in inputs) else replaced_tags(context.me.identity)
+
+
+def task_producers(context: RunContext, inputs: Sequence[Route[Any]], producer_id: ProducerId) -> set[bytes]:
+    """Return the producers of a task's results, on this node and on its `continued_nodes`."""
+    return set(map(producer_id.producer, (context.me.identity.tag, *continued_nodes(context, inputs))))
 
 
 def producer_shares(context: RunContext, name: TaskName, checkpoints: Checkpoints) -> ProducerShares:

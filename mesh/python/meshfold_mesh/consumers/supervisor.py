@@ -23,6 +23,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.registration import Registration
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.salvage import discard_if_requested, is_repairable, is_state_loss
+from meshfold_mesh.consumers.succession import Succession
 from meshfold_mesh.protocol.consumers import SECOND_NODE
 
 __all__ = ("WAIT_S", "TaskSupervisor", "is_transient")
@@ -66,6 +67,7 @@ class TaskSupervisor(ABC):
         self.definition = definition
         self.runner: TaskRunner | None = None
         self.registration = Registration(context)
+        self._succession = Succession(context, definition)
         #: whether this node is to run the task now, so that it has a runner except between two runs
         self.holds_task = False
         #: when its problem may end, by the clock of the event loop
@@ -102,6 +104,7 @@ class TaskSupervisor(ABC):
         return await self._open(stack, checkpoints)
 
     async def _run_from(self, checkpoints: Checkpoints) -> None:
+        await self._succession.apply(checkpoints)
         async with contextlib.AsyncExitStack() as stack:
             runner = await self._open_or_repair(stack, checkpoints)
             self.runner = runner

@@ -9,6 +9,7 @@ repeat, it calls `fetch`, and omits what is in `stored`.
 """
 
 import asyncio
+from collections.abc import Collection
 from typing import Final, Literal
 
 from meshfold_core.concurrency.scope import Scope
@@ -40,7 +41,7 @@ class EarlierRuns:
     """The earlier runs of one producer, on one route that the broker stores.
 
     :param producer_id: the id of a task's results, or None for the events of sources
-    :param supersedes: whether this run replaces the node's own results, so that only predecessors count
+    :param superseded: the tags of the nodes whose results this run replaces, so that they do not count
     """
 
     def __init__(
@@ -50,14 +51,14 @@ class EarlierRuns:
         writer: RouteWriter,
         producer_id: ProducerId | None = None,
         *,
-        supersedes: bool = False,
+        superseded: Collection[bytes] = (),
     ) -> None:
         self._me = me
         self._routes = routes
         self._restores = routes.log.restores
         self._writer = writer
         self._producer_id = producer_id
-        self._supersedes = supersedes
+        self._superseded = superseded
         self._phase: _Phase = "loading"
         #: the newest restore of this node, if it had one
         self.restore: Restore | None = None
@@ -140,8 +141,9 @@ class EarlierRuns:
     async def _fetch(self) -> None:
         me = self._me
         # Each signer has a range of times in which its frames belong to earlier runs.
-        signers = dict.fromkeys(me.predecessors.tags if me.predecessors else (), range(2**63))
-        if self.restore is not None and not self._supersedes:
+        tags = me.predecessors.tags if me.predecessors else ()
+        signers = {tag: range(2**63) for tag in tags if tag not in self._superseded}
+        if self.restore is not None and me.identity.tag not in self._superseded:
             signers[me.identity.tag] = range(self.restore.image_ns, self.restore.found_ns)
         task = self._producer_id
         stored = StoredEvents({tag: (task.producer(tag) if task else tag, ns) for tag, ns in signers.items()})

@@ -57,6 +57,7 @@ __all__ = (
     "CONSUMER_UNREGISTER",
     "LETTERS_SHOWN_MAX",
     "OUTPUTS_MAX",
+    "RESUME_BYTES_MAX",
     "RETRYING",
     "SECOND_NODE",
     "TASKS_SHOWN_MAX",
@@ -70,6 +71,7 @@ __all__ = (
     "ConsumerKind",
     "ConsumerName",
     "DeadLetterRow",
+    "EncodedResumePoint",
     "FindProducer",
     "InputCount",
     "ListTasks",
@@ -101,6 +103,7 @@ LETTERS_NAMED_MAX: Final = 1000
 TASKS_SHOWN_MAX: Final = 32
 INPUTS_MAX: Final = 64
 OUTPUTS_MAX: Final = 64
+RESUME_BYTES_MAX: Final = 16 * 1024
 #: The entry of `RunningTask.counters` that is 1 while the task retries its function or its connection.
 RETRYING: Final = "retrying"
 #: The entry of `RunningTask.counters` with the time before which the results of a pipeline are closed.
@@ -112,6 +115,7 @@ ConsumerKind: TypeAlias = Literal["handler", "pipeline", "sink", "queue"]
 #: `seek_backward` is a rewind.
 SeekAction: TypeAlias = Literal["skip", "seek_forward", "seek_backward"]
 _Id = Annotated[str, msgspec.Meta(max_length=64)]
+EncodedResumePoint = Annotated[bytes, msgspec.Meta(max_length=RESUME_BYTES_MAX)]
 TaskId = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9]{1,16}\Z")]
 
 
@@ -245,6 +249,8 @@ class RegisterTask(_RegisterTaskOfLevel3, frozen=True):
 
     #: of a pipeline without failover: the stored outputs that no other node may compute from the same inputs
     sole_outputs: Annotated[list[RouteName], msgspec.Meta(max_length=OUTPUTS_MAX)] = []
+    #: without failover: where a successor of the sender continues. If it is empty, the last one stays
+    resume: EncodedResumePoint = b""
 
 
 class SetTasks(ChangeRequest, frozen=True):

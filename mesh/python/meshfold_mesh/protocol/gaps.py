@@ -32,6 +32,7 @@ _CAUSES: Final = {
     "late": "events were dropped as late, after their results were final",
     "late_version": "a row of a table came late, after the events that were looked up in it",
     "dead_letter": "events became dead letters",
+    "lost_letters": "dead letters were lost with the node that it has replaced",
     "dropped": "a stage dropped events without a table row, or beyond `items_max`",
     "state_limit": "results stopped waiting at the limit of `state_bytes` or `keys_max`",
     "source": "a source lost or rejected readings",

@@ -43,6 +43,7 @@ from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.state.successions import Successions
 from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog, generation_version
 from meshfold_security import Grant, Identity, KeyStore, KeyTree
 
@@ -97,6 +98,7 @@ class Control:
         self.held_permissions = HeldPermissions(
             me.clock, log, lambda: policy_store.record.revoked, self._is_renewed
         )
+        self.successions = Successions(log, self.held_permissions, lambda: policy_store.record.format_level)
         self.signing = signing
         responder.serve(GROUP_LEADER, self.group_leader)
         responder.serve(GROUP_STEP_DOWN, self.group_step_down)

@@ -379,6 +379,9 @@ def invite(
 
     Anyone who has the token can use it, so treat it like a password.
 
+    If a retired node had this name, the new one inherits from it: it may read all stored events that the
+    retired node could, as far as its role still allows, and it continues that node's consumers.
+
     With --uses, several nodes can join with one token, each under a unique name. Use this for a Deployment
     with replicas.
 
@@ -424,6 +427,11 @@ def invite(
         "expires_ms": token.expires_ms,
         "uses": uses,
     }
+    if not (token.fleet or as_json):
+        say(
+            f"note: if a retired node was named {wanted}, the new one may read all that it could, as far as"
+            " its role still allows, and continues its consumers"
+        )
     if out is not None:
         with as_config_error("write the token"):
             write_private(out, token.encode().encode() + b"\n")

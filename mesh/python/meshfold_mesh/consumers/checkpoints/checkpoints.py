@@ -112,6 +112,10 @@ class Checkpoints(ABC):
         """
         return
 
+    def storage_check(self) -> Callable[[], bool]:
+        """Return a function that tells whether the broker has the outputs of the present checkpoint."""
+        return lambda: True
+
     async def maintain(self, request_checkpoint: Callable[[], object]) -> None:
         """Do the background work of one run. Return if the task has to be restored."""
         await asyncio.Event().wait()

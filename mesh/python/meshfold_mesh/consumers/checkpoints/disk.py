@@ -211,6 +211,12 @@ class DiskCheckpoints(Checkpoints):
         """Forward the outputs without an outbox. The outboxes already send what `commit` has written."""
         await self.outputs.forward(outputs, producer_id)
 
+    def storage_check(self) -> Callable[[], bool]:
+        """See `Checkpoints.storage_check`."""
+        writers = self.outputs.writers.values()
+        rows = [(writer.outbox, writer.outbox.written) for writer in writers if not writer.route.local]
+        return lambda: all(outbox.sent >= last for outbox, last in rows)
+
     async def wait_until_stored(self) -> None:
         """See `Checkpoints.wait_until_stored`."""
         await self.outputs.wait_until_sent()

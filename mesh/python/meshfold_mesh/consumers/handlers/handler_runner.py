@@ -21,7 +21,7 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.producer_keys import run_key, source_key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
-from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
+from meshfold_mesh.consumers.checkpoints.saved_offset import OFFSET_PART, SavedOffset
 from meshfold_mesh.consumers.commands import (
     AppliedCommands,
     input_counts,
@@ -42,6 +42,7 @@ from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.resume_point import TaskResumePoint
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.skipped_corrections import STALE_SINCE
 from meshfold_mesh.consumers.supervisor import is_transient
@@ -145,6 +146,22 @@ class HandlerDefinition(TaskDefinition):
         commands.update_skip_rules(rewind, self.salvaged_offset(saved, rewind))
         head = HandlerHeader(self.route.address, exact=False)
         return head.parts | commands.parts | SavedOffset.parts_of(ReaderOffset())
+
+    def resume_point(
+        self, saved: Mapping[str, bytes], offset: ReaderOffset, dead: int
+    ) -> TaskResumePoint | None:
+        """See `TaskDefinition.resume_point`."""
+        return TaskResumePoint.of(saved, [self.route.address], offset, dead) if OFFSET_PART in saved else None
+
+    async def resumed(
+        self, context: RunContext, checkpoints: Checkpoints, point: TaskResumePoint
+    ) -> dict[str, bytes] | None:
+        """See `TaskDefinition.resumed`."""
+        if point.inputs != [self.route.address]:
+            return None
+        commands = point.commands(self.inputs, context.me.clock.physical.now()[0], has_lost_letters=True)
+        head = HandlerHeader(self.route.address, exact=False)
+        return head.parts | commands.parts | SavedOffset.parts_of(point.offset)
 
     async def hand_over(
         self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None

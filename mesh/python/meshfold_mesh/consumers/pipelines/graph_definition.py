@@ -33,12 +33,20 @@ from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepea
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import is_widened, saved_widths
 from meshfold_mesh.consumers.pipelines.rebuild.state_loss import missing_input, require_no_loss
+from meshfold_mesh.consumers.pipelines.resumption import resumed_parts, summarize
 from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
-from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, producer_shares
+from meshfold_mesh.consumers.resume_point import TaskResumePoint
+from meshfold_mesh.consumers.runner import (
+    NewOffset,
+    RunContext,
+    TaskDefinition,
+    producer_shares,
+    task_producers,
+)
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.earlier_runs import QUERY_S
 from meshfold_mesh.durable.reading.seeker import Seeker
@@ -149,6 +157,23 @@ class GraphDefinition(TaskDefinition):
         head.rewind = Rewind(passed, now_ns)
         return head.parts
 
+    @property
+    def can_resume(self) -> bool:
+        """The actors at its remote ports compare the numbers of its events, which would begin again."""
+        return super().can_resume and not self.remote_ports
+
+    def resume_point(
+        self, saved: Mapping[str, bytes], offset: ReaderOffset, dead: int
+    ) -> TaskResumePoint | None:
+        """See `TaskDefinition.resume_point`."""
+        return summarize(self._spec, saved, offset, dead)
+
+    async def resumed(
+        self, context: RunContext, checkpoints: Checkpoints, point: TaskResumePoint
+    ) -> dict[str, bytes] | None:
+        """See `TaskDefinition.resumed`."""
+        return await resumed_parts(context, self._spec, checkpoints.producer, point)
+
     async def hand_over(
         self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
     ) -> dict[str, bytes]:
@@ -240,6 +265,9 @@ class GraphDefinition(TaskDefinition):
             _log.warning("%s keeps its state, although %s: %s", self.name.text, lost.change, why)
             graph.task.keep_state()
             lost = None
+        if checkpoints.is_local and graph.replay.is_silent and not head.producer:
+            # It has resumed on another node, whose last version may have had other windows.
+            moved = [*moved, *graph.rebuild.lookbacks()]
         if lost is None or passed is None:
             await self._load_closed_windows(context, checkpoints, graph, moved)
             return
@@ -263,6 +291,7 @@ class GraphDefinition(TaskDefinition):
         self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph, addresses: Sequence[str]
     ) -> None:
         dependencies = Dependencies(graph.graph)
+        producers = task_producers(context, self.inputs, checkpoints.producer_id)
         for route in (route for route in self.outputs if route.address in addresses):
             graph.results.closed.forget(route.address)
             last_ns: dict[str | None, int] = {}
@@ -273,7 +302,7 @@ class GraphDefinition(TaskDefinition):
                         await checkpoints.wait_until_stored()
                     scanner = context.durable.scanner(route, QUERY_S)
                     unsent = checkpoints.state.outputs
-                    last_ns = await graph.results.closed.load(scanner, checkpoints.producer, unsent)
+                    last_ns = await graph.results.closed.load(scanner, producers, unsent)
                 except (GrantDenied, TimeoutError) as error:
                     _log.warning("%s may publish a window again: %r", self.name.text, error)
             graph.results.cuts.replace(graph.graph, route, last_ns)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
+from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
@@ -28,6 +29,10 @@ AHEAD_NS: Final = 60 * 10**9
 def digest_of(*parts: object) -> bytes:
     """Return the digest of some strings and numbers."""
     return hashlib.blake2s(ascii(parts).encode(), digest_size=OFFSET_BYTES).digest()
+
+
+def _parents_digest(result: Event[Any]) -> bytes:
+    return digest_of("parents", result.full_key, result.time, result.parent_ranges)
 
 
 class StoredEvents:
@@ -54,6 +59,10 @@ class StoredEvents:
     def has_result(self, key: FullKey, result_id: object) -> bool:
         """Return whether a final result has this id."""
         return self.has_offset(digest_of("result", key, result_id))
+
+    def has_result_of_parents(self, result: Event[Any]) -> bool:
+        """Return whether a result with this key and time was computed from the same events."""
+        return bool(result.parent_ranges) and self.has_offset(_parents_digest(result))
 
     def has_time(self, key: FullKey, time_ns: int) -> bool:
         """Return whether an event has this key and time."""
@@ -121,6 +130,7 @@ class StoredEvents:
             digests = [identity, digest_of("time", event.full_key, event.time)]
             if batch.producer != batch.sender:
                 digests += digest_of("key", event.full_key), digest_of("any key", event.time)
+                digests += [_parents_digest(event)] * (event.result_id is None)
             for digest in digests:
                 if not self.has_offset(digest):
                     self._digests[digest[:2]] += digest

@@ -6,6 +6,7 @@ A producer may correct its own events. Any other author proves its right by the 
 |---|---|
 | has `corrects` for the route | is in the group of the correctors |
 | replaces the producer, or is a replica of the same member | is in the group of that producer's successors |
+| runs a task whose results a predecessor has published | has that task's seed |
 | may use the producer id of the first version | has the seed of that as its incarnation |
 
 Only the group of the erasers may erase readings, so that no thief can hide what it has replaced.
@@ -20,11 +21,13 @@ from meshfold_core.errors import DecodeError
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.versions import is_erasure
-from meshfold_mesh.base.producer_keys import group_of
+from meshfold_mesh.base.producer_keys import group_of, tags_of
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.entry import ProducerId
 from meshfold_mesh.protocol.producer_groups import CORRECTORS, ERASERS, group_id, successors_of
+from meshfold_mesh.protocol.succession import replaced_tags
 from meshfold_native import batch_corrections, batch_events
+from meshfold_security import Identity
 
 __all__ = ("has_forbidden_correction",)
 
@@ -32,7 +35,7 @@ __all__ = ("has_forbidden_correction",)
 VERSION_AHEAD_NS: Final = 2**63
 
 
-def has_forbidden_correction(batch: Batch, fingerprint: str) -> bool:
+def has_forbidden_correction(batch: Batch, author: Identity, fingerprint: str) -> bool:
     """Return whether a batch of events has a correction that its author may not make.
 
     :param fingerprint: that of the mesh in which it was published
@@ -59,6 +62,8 @@ def has_forbidden_correction(batch: Batch, fingerprint: str) -> bool:
     own = {batch.producer}
     if batch.seed:
         own.add(ProducerId(batch.incarnation, b"", group).producer(batch.sender))
+        if not group:
+            own.update(map(ProducerId(tags_of(batch.seed)[0], b"").producer, replaced_tags(author)))
     others = {parse_event_id(event.replaces)[0] for event in events if event.replaces is not None} - own
     return any(group != group_id(fingerprint, successors_of(producer)) for producer in others)
 

@@ -261,7 +261,7 @@ class Deduplicator:
         has_overtaken = home is not None and home.has_overtaken
         if header.schema_id == PROGRESS_SCHEMA:
             return self._add_report(batch, opened, envelope, has_overtaken=has_overtaken)
-        if has_forbidden_correction(batch, home_fingerprint or self._fingerprint):
+        if has_forbidden_correction(batch, opened.sender, home_fingerprint or self._fingerprint):
             self._reject("role", route.text)
             return None
         if producer_id is not None:

@@ -77,6 +77,10 @@ class Registry(Protocol):
         """Return the retired members that have had the name of a node that joins now."""
         ...
 
+    def successor_roles(self, name: str) -> tuple[str, ...]:
+        """Return the further roles of a node that joins with a token for exactly this name."""
+        ...
+
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """Return the identity records of the voters, and their list."""
         ...
@@ -242,7 +246,7 @@ class JoinServer:
             channel_pub=request.channel_pub,
             login_pub=request.login_pub,
             name=name,
-            roles=token.roles,
+            roles=(*token.roles, *(() if token.fleet else self._registry.successor_roles(name))),
             not_before_ms=now_ms,
             not_after_ms=now_ms + IDENTITY_MS,
         )

@@ -140,6 +140,7 @@ class Admissions:
             return []
         grace_ms = self._control.policy_store.record.grace_ms
         await self._grants.record_renewable(self._control.renewal.missing_by_rules(identity, grace_ms))
+        await self._control.successions.inherit(identity)
         return [
             grant
             for grant in self._control.policy_store.grants_with_keys(identity.tag)
@@ -166,6 +167,10 @@ class Admissions:
         keys = (key for key in catalog.dated_revocations() if tag_of(key) in tags)
         retired_ms = max((catalog.revoked_ms(key) or 0 for key in keys), default=0)
         return Predecessors(tags, self._me.clock.now_ms(), retired_ms)
+
+    def successor_roles(self, name: str) -> tuple[str, ...]:
+        """See `Successions.roles_for`."""
+        return self._control.successions.roles_for(name)
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """Return the identity records of the voters, and their list."""

@@ -27,6 +27,7 @@ from meshfold_mesh.protocol.members import (
 )
 from meshfold_mesh.protocol.paging import PAGE_RECORDS_MAX, PageQuery
 from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_mesh.protocol.succession import own_roles
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.members.creations import Creations
@@ -128,7 +129,10 @@ class MemberHandlers:
         store = self._control.policy_store
         # A client retries a slow query. The retry waits for the first attempt, and then has nothing to do.
         async with self._revoking:
+            if request.reason == "stolen":
+                await self._control.successions.distrust(identity)
             if not self._control.members.is_retired(identity.node_pub):
+                await self._control.successions.bequeath(identity)
                 family = [identity, *self._control.members.replicas_of(identity)]
                 grants = [grant for node in family for grant in self._grants(node)]
                 keys = [node.node_pub for node in family]
@@ -237,7 +241,7 @@ class MemberHandlers:
         return RecordedMember(
             name=identity.name,
             id=identity.tag.hex(),
-            roles=list(identity.roles),
+            roles=own_roles(identity),
             alive=is_alive,
             retired=self._control.members.is_retired(identity.node_pub),
             dormant=self._control.dormancy.is_dormant(identity),

@@ -75,17 +75,27 @@ class HeldPermissions:
         Call it just before the grant is written to the log. Raises the control log's errors.
         """
         async with self._changing:
-            node_pub = grant.subject_pub
-            now_ms = self._clock.now_ms()
-            known = (*logged_grants(self._log, node_pub), *self._still_coming())
-            standing = [
-                other
-                for other in known
-                if other.subject_pub == node_pub
-                and (now_ms <= other.not_after_ms + SKEW_MS or self._is_renewed(other))
-            ]
+            standing = self._standing(grant.subject_pub)
             self._coming.append(grant)
-            await self._write(node_pub, standing, grant.capabilities)
+            await self._write(grant.subject_pub, standing, grant.capabilities)
+
+    def _standing(self, node_pub: bytes) -> list[Grant]:
+        now_ms = self._clock.now_ms()
+        return [
+            grant
+            for grant in (*logged_grants(self._log, node_pub), *self._still_coming())
+            if grant.subject_pub == node_pub
+            and (now_ms <= grant.not_after_ms + SKEW_MS or self._is_renewed(grant))
+        ]
+
+    def current(self, node_pub: bytes) -> list[HeldPermission]:
+        """Return those of a node's permissions that have not ended."""
+        return self._changed(self.of(node_pub), self._standing(node_pub), ())
+
+    async def backdate(self, node_pub: bytes, earlier: Iterable[HeldPermission]) -> None:
+        """Let a node hold what it has of some permissions since their times. It raises as `record`."""
+        async with self._changing:
+            await self._write(node_pub, self._standing(node_pub), (), earlier)
 
     async def forget_ended(self) -> None:
         """Remove the permissions whose grants were revoked or deleted.
@@ -117,7 +127,7 @@ class HeldPermissions:
         return self._coming
 
     def _changed(
-        self, node_pub: bytes, standing: Iterable[Grant], added: Iterable[Capability]
+        self, held: list[HeldPermission], standing: Iterable[Grant], added: Iterable[Capability]
     ) -> list[HeldPermission]:
         revoked = self._revoked()
         capabilities = [
@@ -127,10 +137,16 @@ class HeldPermissions:
             for capability in grant.capabilities
         ]
         # Rotations are dated by the hybrid clock, which may be ahead of the wall clock.
-        return held_permissions(self.of(node_pub), capabilities, added, stamp_ms(self._clock.stamp()))
+        return held_permissions(held, capabilities, added, stamp_ms(self._clock.stamp()))
 
-    async def _write(self, node_pub: bytes, standing: Iterable[Grant], added: Iterable[Capability]) -> None:
+    async def _write(
+        self,
+        node_pub: bytes,
+        standing: Iterable[Grant],
+        added: Iterable[Capability],
+        earlier: Iterable[HeldPermission] = (),
+    ) -> None:
         key = HELD_SINCE + node_pub.hex()
-        permissions = self._changed(node_pub, standing, added)
+        permissions = self._changed([*self.of(node_pub), *earlier], standing, added)
         if permissions != self.of(node_pub):
             await (self._log.put(key, _HELD.encode(permissions)) if permissions else self._log.delete(key))

@@ -69,6 +69,8 @@ RECORD_KINDS: Final = {
     "expected/": _OF_MEMBER,
     "gateway/": _OF_MEMBER,
     "held-since/": _OF_MEMBER,
+    "bequest/": _OF_MEMBER,
+    "stolen/": _OF_MEMBER,
     "level/": RecordKind(Payer.PARENT, "one for each member or site"),
     "grant/": RecordKind(Payer.ADMINISTRATOR, "the grants that it or its rules give, and their renewals"),
     "grant-copy/": _OF_GRANT,

@@ -256,6 +256,7 @@ class StoreHandlers:
             is_behind=lambda address: self._monitor(address).is_behind,
             count_until_now=self._count_until_now,
             request_work=self._request_work,
+            format_level=lambda: me.format_level,
         )
 
     def _monitor(self, address: str) -> StreamMonitor:

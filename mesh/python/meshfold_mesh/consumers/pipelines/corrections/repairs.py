@@ -113,6 +113,16 @@ class Repairs:
         self._changes = deque[Change]()
 
     @staticmethod
+    def saved_in(parts: Mapping[str, bytes]) -> tuple[Past, list[Invalid]] | None:
+        """Return what a checkpoint has of it."""
+        return _RECORD.decode(parts[_PART]) if _PART in parts else None
+
+    @staticmethod
+    def parts_of(past: Past, ranges: list[Invalid]) -> dict[str, bytes]:
+        """Return the parts of a checkpoint that does not come from a run."""
+        return {_PART: _RECORD.encode((past, ranges), CORRECTIONS_LEVEL)}
+
+    @staticmethod
     def inherited(checkpoints: Sequence[Mapping[str, bytes]]) -> dict[str, bytes]:
         """Return the parts that a new partition gets from the old ones. Their results are closed for it."""
         old = [_RECORD.decode(parts[_PART]) for parts in checkpoints if _PART in parts]

@@ -5,7 +5,7 @@ windows sooner, the rebuild publishes those that follow the last result of their
 """
 
 import heapq
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Any, Final
@@ -77,16 +77,18 @@ class ClosedWindows:
         return 0 < len(self._times_ns.get(address, ())) < KEYS_MAX
 
     async def load(
-        self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]
+        self, scanner: Scanner, producers: Container[bytes], unsent: Sequence[OutputBatch]
     ) -> dict[str | None, int]:
-        """Read what a producer has published on an output, and return the last time of each full key.
+        """Read what some producers have published on an output, and return the last time of each full key.
 
         It raises the errors of `Node.history`.
         """
-        times_ns = await scanner.run(partial(self._scan, scanner, producer, unsent))
+        times_ns = await scanner.run(partial(self._scan, scanner, producers, unsent))
         return {text: ns for (_, text), ns in times_ns.items()}
 
-    async def _scan(self, scanner: Scanner, producer: bytes, unsent: Sequence[OutputBatch]) -> _Times:
+    async def _scan(
+        self, scanner: Scanner, producers: Container[bytes], unsent: Sequence[OutputBatch]
+    ) -> _Times:
         route = scanner.route
         if (index := await scanner.index()) is None:
             return {}
@@ -99,7 +101,7 @@ class ClosedWindows:
             async for batch in batches:
                 until_ns = scanner.log.supersessions.superseded_ns(batch)
                 with scanner.rejecting_malformed(batch):
-                    for event in intake.stored_events(batch) if batch.producer == producer else ():
+                    for event in intake.stored_events(batch) if batch.producer in producers else ():
                         if event.provisional:
                             open_ns = event.time
                         elif event.time < until_ns:

@@ -1,7 +1,8 @@
 """`ResultRepeats`: lets a pipeline without failover omit the results that `EarlierRuns` have stored.
 
-A repeat has the `result_id` of a stored final result. Any other result with the key and the time of a stored
-one is published with a taint and a gap, and so is one whose key is new, because it may have been renamed.
+A repeat has the `result_id` of a stored final result, or else its key, time and parents. Any other result
+with the key and the time of a stored one is published with a taint and a gap, and so is one whose key is new,
+because it may have been renamed.
 Local input may have been lost with the earlier disk, so the windows that reach back to it are tainted, unless
 they are repeats. A closed period gets no further results.
 """
@@ -23,7 +24,7 @@ from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns, window_before_ns
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
-from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.runner import RunContext, continued_nodes
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable.disk.local_rows import outbox_name
 from meshfold_mesh.durable.disk.restores import Restore
@@ -31,6 +32,7 @@ from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.history.stored_events import AHEAD_NS
 from meshfold_mesh.durable.history.stored_windows import span_of
 from meshfold_mesh.durable.writing.writer_clock import load_writers
+from meshfold_mesh.protocol.succession import replaced_tags
 from meshfold_native import Gap, Report, batch_events, runs_since, taint_batch
 
 __all__ = ("ResultRepeats",)
@@ -71,9 +73,10 @@ class ResultRepeats:
         is_pipeline = spec.kind == "pipeline" and spec.inputs and not spec.remote_ports
         if not (may_continue and is_pipeline and isinstance(checkpoints, DiskCheckpoints)):
             return None
+        superseded = [context.me.identity.tag, *continued_nodes(context, spec.inputs)] if supersedes else []
         earlier = {
             address: EarlierRuns(
-                context.me, context.durable, writer, checkpoints.producer_id, supersedes=supersedes
+                context.me, context.durable, writer, checkpoints.producer_id, superseded=superseded
             )
             for address, writer in checkpoints.outputs.writers.items()
             if not writer.route.local
@@ -97,8 +100,13 @@ class ResultRepeats:
 
     def _taint_first_windows(self, address: str) -> None:
         route = self._inputs.get(address)
-        if route is not None and not route.local and route.addr.owner != self._context.me.name:
-            # The input was not on the earlier disk, and its reader finds what is missing.
+        me = self._context.me
+        if (
+            route is not None
+            and not route.local
+            and (route.addr.owner != me.name or replaced_tags(me.identity))
+        ):
+            # It can read the earlier input, and its reader finds what is missing.
             return
         for output, window_ns in self._windows_ns.items():
             if window_ns and address in self._upstream[output]:
@@ -178,6 +186,8 @@ class ResultRepeats:
             if stored and event.result_id is not None and stored.has_result(event.full_key, event.result_id):
                 repeats.add(event.seq)
                 records.keep_result(event.device or "", *span_of(event))
+            elif stored and event.result_id is None and stored.has_result_of_parents(event):
+                repeats.add(event.seq)
             elif 0 <= event.time < min(self.closed_ns, earlier.until_ns):
                 repeats.add(event.seq)
                 if not event.provisional:

@@ -14,7 +14,7 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.pipelines.corrections.repair import OF_OWN_KEYS, StoredRange
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, joined_key, key_text
-from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.runner import RunContext, task_producers
 from meshfold_mesh.consumers.skip_rules import uncovered
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import ReaderOffset
@@ -219,13 +219,13 @@ class CheckpointStore:
         return await partitioner.events_of(int(spec.name.task), events)
 
     def _is_published(self, route: Route[Any]) -> _Select:
-        producer = self._state.repairs.past.producer
+        producers = task_producers(self._context, self._state.spec.inputs, self._state.producer_id)
         last = self._numbers.get(route.address, 0)
         state_id = self._incarnation[:STATE_ID_BYTES]
         recomputed_ns = self._state.head.recomputed_ns
 
         def select(batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
-            if batch.producer != producer:
+            if batch.producer not in producers:
                 return events if self._has_others else []
             if not batch.incarnation.startswith(state_id):
                 # The voters may not have heard of the last rewind yet.

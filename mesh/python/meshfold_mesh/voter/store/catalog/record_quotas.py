@@ -49,6 +49,8 @@ ROUTE_BYTES: Final = 512
 LIVE_ROUTE_BYTES: Final = 256
 READER_BYTES: Final = 512
 INPUT_BYTES: Final = 128
+#: The resume point of a task is charged beyond this size.
+RESUME_BYTES: Final = 2048
 #: A writer's record is always replaced up to this size, because renewing its grants must not block the
 #: writer.
 WRITER_BYTES: Final = 4096
@@ -93,6 +95,7 @@ def _charges(key: str, value: bytes) -> list[_Charge]:
         task = TASK_RECORD.decode(value)
         member = member_of(task.node)
         size_bytes = READER_BYTES + sum(INPUT_BYTES + len(route) for route in task.routes)
+        size_bytes += max(0, len(task.resume) - RESUME_BYTES)
         return [_Charge(member, "readers", 1), _Charge(member, "bytes", size_bytes)]
     return []
 

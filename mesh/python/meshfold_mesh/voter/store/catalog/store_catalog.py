@@ -27,7 +27,7 @@ from meshfold_consensus.key_value_store import Index, KeyValueStore
 from meshfold_consensus.raft_log import RaftLog
 from meshfold_core.model.address import Address
 from meshfold_core.model.route import LAZY_BYTES_MAX
-from meshfold_core.record_codec import Codec, EarlierShape, VersionedCodec
+from meshfold_core.record_codec import FIRST_LEVEL, Codec, EarlierShape, VersionedCodec
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.base.address_index import AddressIndex
 from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
@@ -249,9 +249,7 @@ class NumbersRecord(msgspec.Struct, frozen=True):
 NUMBERS_RECORD: Final = Codec("control.producer_numbers", NumbersRecord, since=NUMBERS_LEVEL)
 
 
-class TaskRecord(msgspec.Struct, frozen=True):
-    """What a task has last reported. See `ConsumerRecords`."""
-
+class _TaskRecordOfLevel3(msgspec.Struct, frozen=True):
     name: str
     task: str
     kind: ConsumerKind
@@ -270,13 +268,24 @@ class TaskRecord(msgspec.Struct, frozen=True):
     #: whether a rewind that an operator has requested is pending or in progress
     may_supersede: bool = False
 
+
+class TaskRecord(_TaskRecordOfLevel3, frozen=True):
+    """What a task has last reported. See `ConsumerRecords`."""
+
+    #: see `RegisterTask.resume`
+    resume: bytes = b""
+    #: the states that it had on the predecessors of its node, each as a producer and a state id
+    inherited_states: tuple[bytes, ...] = ()
+
     @property
     def routes(self) -> list[str]:
         """The addresses of its consumer's inputs."""
         return [count.route for count in self.progress.inputs]
 
 
-TASK_RECORD: Final = Codec("control.task", TaskRecord)
+TASK_RECORD: Final = VersionedCodec(
+    "control.task", TaskRecord, since=5, earlier=[EarlierShape(FIRST_LEVEL, _TaskRecordOfLevel3)]
+)
 
 
 def task_key(name: str, node: str, task: str) -> str:

@@ -68,10 +68,10 @@ from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.producer_groups import consumer_group
 from meshfold_mesh.protocol.store import RouteState
+from meshfold_mesh.protocol.succession import CONSUMER_INHERIT, InheritedTask, InheritTask, replaced_tags
 from meshfold_mesh.protocol.supersessions import (
     DOWNSTREAM_SHOWN_MAX,
     NEVER,
-    STATE_ID_BYTES,
     Downstream,
     DownstreamConsumer,
     Limitation,
@@ -81,6 +81,7 @@ from meshfold_mesh.protocol.supersessions import (
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.state.successions import was_stolen
 from meshfold_mesh.voter.store.catalog.listing import StoredRoutes
 from meshfold_mesh.voter.store.catalog.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.catalog.store_catalog import (
@@ -95,6 +96,7 @@ from meshfold_mesh.voter.store.consumers.command_checks import require_closable,
 from meshfold_mesh.voter.store.consumers.downstream import ConsumerKey, ConsumerTopology
 from meshfold_mesh.voter.store.consumers.sole_pipelines import SolePipelines
 from meshfold_mesh.voter.store.consumers.supersession_records import SupersessionRecords
+from meshfold_mesh.voter.store.consumers.task_records import continued, stored_count
 from meshfold_security import Identity
 
 __all__ = ("ConsumerRecords",)
@@ -107,8 +109,6 @@ PAGE_BYTES: Final = 96 * 1024
 INPUT_WORK: Final = 20
 #: The work units for checking whether a member may list a task.
 SCAN_WORK: Final = 5
-#: The state ids of one task that a rewind supersedes. It gets a new one with each rewind or lost checkpoint.
-STATE_IDS_MAX: Final = 64
 _COMMAND: Final = Codec("control.consumer_command", ConsumerCommand)
 
 _States = dict[tuple[str, Partition | None], RouteState | None]
@@ -149,7 +149,9 @@ class ConsumerRecords:
         is_behind: Callable[[str], bool],
         count_until_now: Callable[[Sequence[str]], Awaitable[None]],
         request_work: RequestWork,
+        format_level: Callable[[], int],
     ) -> None:
+        self._format_level = format_level
         self._is_behind = is_behind
         self._count_until_now = count_until_now
         self._fingerprint = fingerprint
@@ -170,6 +172,7 @@ class ConsumerRecords:
         handlers.serve(CONSUMER_CLOSE, self._close, lookup=self._lookup)
         handlers.serve(CONSUMER_REGISTER, self._register)
         handlers.serve(CONSUMER_PENDING, self._pending)
+        handlers.serve(CONSUMER_INHERIT, self._inherit)
         handlers.serve(CONSUMER_TASKS, self._set_tasks)
         handlers.serve(CONSUMER_MOVE, self._move)
         handlers.serve(CONSUMER_LIST, self._list)
@@ -177,6 +180,9 @@ class ConsumerRecords:
         handlers.serve(CONSUMER_CANCEL, self._cancel, lookup=self._lookup)
         handlers.serve(CONSUMER_UNREGISTER, self._unregister, lookup=self._lookup)
         handlers.serve(CONSUMER_PRODUCER, self._find_producer)
+
+    def _encoded(self, record: TaskRecord) -> bytes:
+        return TASK_RECORD.encode(record, self._format_level())
 
     def _command(self, key: str) -> ConsumerCommand | None:
         saved = self._log.state.values.get(COMMANDS + key)
@@ -210,25 +216,13 @@ class ConsumerRecords:
             node_id=sender.tag.hex(),
             producer=ProducerId.of_task(name, group).producer(sender.tag),
             progress=msgspec.structs.replace(progress, inputs=inputs),
+            resume=b"" if query.token else query.resume,
         )
 
-    def _continued(self, key: str, record: TaskRecord) -> TaskRecord:
-        """Return a new record with what the voters remember of its task."""
+    def _continued(self, key: str, record: TaskRecord, replaced: Sequence[bytes] = ()) -> TaskRecord:
         saved = self._log.state.values.get(TASKS + key)
         known = record if saved is None else TASK_RECORD.decode(saved.value)
-        progress = record.progress
-        state_ids = known.state_ids
-        if len(progress.state_id) == STATE_ID_BYTES:
-            state_ids = (*(other for other in state_ids if other != progress.state_id), progress.state_id)
-        command = self._command(key)
-        is_requested = command is not None and not command.is_forward
-        is_pending = command is not None and command.id != progress.command.id
-        may_supersede = (is_requested and is_pending) or (
-            progress.is_recomputing and (is_requested or known.may_supersede)
-        )
-        return msgspec.structs.replace(
-            record, state_ids=state_ids[-STATE_IDS_MAX:], may_supersede=may_supersede
-        )
+        return continued(known, record, self._command(key), replaced)
 
     async def _register(self, sender: Identity, query: RegisterTask) -> PendingCommand:
         record = self._checked(sender, query)
@@ -239,11 +233,12 @@ class ConsumerRecords:
             # Another node has taken over.
             return PendingCommand(None)
         was_rewound = key in self._catalog.rewound_tasks
-        record = self._continued(key, record)
+        # Local inputs were lost with the predecessor's disk.
+        record = self._continued(key, record, replaced_tags(sender) if query.sole_outputs else ())
         if record.progress.recomputed_ns < NEVER:
             async with self._changing_commands:
                 await self._supersede(key, record)
-        value = TASK_RECORD.encode(record)
+        value = self._encoded(record)
         if known is None or known.value != value:
             self._request_work.add(sender, INPUT_WORK * len(query.sole_outputs))
             with (
@@ -347,6 +342,7 @@ class ConsumerRecords:
             for known in (*earlier, record)
             for state_id in known.state_ids
         }
+        states |= dict.fromkeys(record.inherited_states, Supersession(superseded_ns=since_ns))
         states[record.producer + record.state_ids[-1]] = Supersession(recomputed_ns=since_ns)
         for address in self._catalog.outputs(record):
             if await self._supersessions.add(address.text, record.node, states):
@@ -446,6 +442,26 @@ class ConsumerRecords:
         command = msgspec.structs.replace(command, expired_ns=self._expired_ns(sender, inputs))
         return PendingCommand(command, supersessions=self._supersessions.of(inputs), retired_runners=retired)
 
+    async def _inherit(self, sender: Identity, query: InheritTask) -> InheritedTask:
+        key = task_key(query.name, "" if query.failover else sender.name, query.task)
+        saved = await self._log.get(TASKS + key)
+        known = None if saved is None else TASK_RECORD.decode(saved.value)
+        if known is None or known.is_removed or bytes.fromhex(known.node_id) not in replaced_tags(sender):
+            return InheritedTask()
+        if not was_stolen(self._log, bytes.fromhex(known.node_id)):
+            return InheritedTask(known.resume if known.kind == query.kind else b"")
+        if not query.failover:
+            return InheritedTask()
+        # Its results keep their producer, so only a rewind can tell them from those of the thief.
+        command_id = f"stolen {known.node_id}"
+        if (pending := self._command(key)) is None or pending.is_forward or pending.time_ns:
+            consumer = ConsumerName(query.name)
+            if pending is not None and pending.id != command_id:
+                await self._cancel(sender, consumer)
+            since_ns = self._closed.of(key) or None
+            await self._submit(sender, SubmitCommand(consumer, command_id, "seek_backward", since_ns))
+        return InheritedTask(is_untrusted=True)
+
     async def _set_tasks(self, sender: Identity, query: SetTasks) -> Empty:
         values = await self._values(task_key(query.name, "", ""))
         async with self._changing_commands:
@@ -483,15 +499,15 @@ class ConsumerRecords:
             if TASKS + key not in self._log.state.values
         }
         with self._quotas.reserved(
-            *((f"consumer/{key}", TASK_RECORD.encode(record)) for key, record in records.items())
+            *((f"consumer/{key}", self._encoded(record)) for key, record in records.items())
         ):
             for key, record in records.items():
-                await self._log.put(TASKS + key, TASK_RECORD.encode(record))
+                await self._log.put(TASKS + key, self._encoded(record))
 
     async def _remove(self, key: str, record: TaskRecord, token: int) -> None:
         if not record.is_removed:
             removed = msgspec.structs.replace(record, token=token, is_removed=True)
-            await self._log.put(TASKS + key, TASK_RECORD.encode(removed))
+            await self._log.put(TASKS + key, self._encoded(removed))
         if self._command(key) is not None:
             await self._log.delete(COMMANDS + key)
 
@@ -510,8 +526,8 @@ class ConsumerRecords:
                     return NOTHING
                 key = task_key(name, sender.name if to_disk else "", record.task)
                 record = self._continued(key, record)
-                with self._quotas.reserved((f"consumer/{key}", TASK_RECORD.encode(record))):
-                    await self._log.put(TASKS + key, TASK_RECORD.encode(record))
+                with self._quotas.reserved((f"consumer/{key}", self._encoded(record))):
+                    await self._log.put(TASKS + key, self._encoded(record))
                 if (command := next(filter(None, map(self._command, earlier)), None)) is not None:
                     await self._log.put(COMMANDS + key, _COMMAND.encode(command))
             places = task_key(name, sender.name, ""), task_key(name, "", "")
@@ -577,7 +593,7 @@ class ConsumerRecords:
                     await self._stored.charge(payer, address)
                 states[key] = self._stored.state(address.text, partition=passed.partition)
             if (state := states[key]) is not None:
-                counts.append(_count(passed, state))
+                counts.append(stored_count(passed, state))
         return counts
 
     def _listed(self, key: str, record: TaskRecord, stored: list[InputCount]) -> ListedTask:
@@ -738,7 +754,7 @@ class ConsumerRecords:
         if query.time_ns is not None or not whole:
             # The voters may not have counted the newest entries yet, and never count those of a local route.
             end_ns = max(end_ns, time.time_ns())
-        stored = [_count(passed, state) for passed, state in self._states(record.progress.inputs)]
+        stored = [stored_count(passed, state) for passed, state in self._states(record.progress.inputs)]
         command = ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms, query.time_ns)
         replaced = self._command(key)
         return msgspec.structs.replace(command, follows_upstream=bool(replaced and replaced.follows_upstream))
@@ -774,16 +790,3 @@ def _unknown(consumer: ConsumerName) -> WiringError:
 
 def _inputs_of(records: Mapping[str, TaskRecord]) -> list[str]:
     return sorted({route for record in records.values() for route in record.routes})
-
-
-def _count(passed: InputCount, state: RouteState) -> InputCount:
-    """Return the stored events of a task's input."""
-    return InputCount(
-        passed.route,
-        state.generation,
-        state.expired_events + state.events,
-        expired=state.expired_events,
-        has_uncounted_expiry=state.has_uncounted_expiry,
-        lost=state.lost_events,
-        partition=passed.partition,
-    )
