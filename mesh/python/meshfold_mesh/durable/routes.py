@@ -100,8 +100,8 @@ class DurableRoutes:
         store = LocalStore(me.store.restart_state.database_path, lambda: log.uses_shreddable_route)
         scope.defer(self._log_unsent)
         self.committer = Committer(scope, store)
-        self._indexer = Indexer(log, scope)
-        self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer, self._indexer)
+        self.indexer = Indexer(log, scope)
+        self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer, self.indexer)
         self._shares: dict[str, DurablePublisher] = {}
         self._reads: dict[str, DurableReader] = {}
         self._outbox_values: dict[str, OutboxValues] = {}
@@ -160,7 +160,7 @@ class DurableRoutes:
             log=self.log,
             committer=self.committer,
             earlier=self.earlier,
-            indexer=self._indexer,
+            indexer=self.indexer,
             route=route,
             options=options,
             flow=policy,
@@ -412,7 +412,7 @@ class DurableRoutes:
             me=self._me,
             scope=scope,
             log=self.log,
-            indexer=self._indexer,
+            indexer=self.indexer,
             committer=self.committer,
             route=route,
             options=options,

@@ -13,6 +13,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import TooLarge, WouldBlock
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.delivery.newest_results import NewestResults
@@ -24,14 +25,20 @@ from meshfold_mesh.durable.options import ShareOptions
 from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.durable.writing.attribution import RouteAttribution
 from meshfold_mesh.durable.writing.writer import RouteWriter
+from meshfold_mesh.protocol.supersessions import STATE_ID_BYTES
 from meshfold_native import batch_events
 
-__all__ = ("BATCH_BYTES_MAX", "Outputs")
+__all__ = ("BATCH_BYTES_MAX", "Outputs", "state_mark")
 
 #: A larger batch cannot be encrypted and sent.
 BATCH_BYTES_MAX: Final = 60 * 1024 * 1024
 #: Seconds that closing waits for the broker.
 CLOSE_S: Final = 3.0
+
+
+def state_mark(producer: bytes, state_id: bytes) -> int:
+    """Return the reading id of the latest values that a state of a task has computed."""
+    return int.from_bytes(producer[:-STATE_ID_BYTES] + state_id[:STATE_ID_BYTES].ljust(STATE_ID_BYTES))
 
 
 class Outputs:
@@ -156,6 +163,8 @@ class Outputs:
                 if route.is_durable:
                     # The event of the task is never stored.
                     envelope["_parent_ranges"] = event.parent_ranges
+                    if self._log.format_level >= CORRECTIONS_LEVEL:
+                        envelope["_reading"] = state_mark(producer, producer_id.incarnation)
                 try:
                     publisher.try_publish(route, event.value, parents=[event], **envelope)
                 except WouldBlock:

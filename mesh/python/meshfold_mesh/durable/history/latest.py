@@ -89,8 +89,12 @@ class LatestSearch:
         await self._replace_withdrawn(index)
 
     async def _replace_withdrawn(self, index: RouteIndex) -> None:
-        """Find the previous events of the keys whose latest ones are withdrawn."""
-        withdrawn = [name for name, candidate in self._latest.items() if candidate.event.withdrawn]
+        """Find the previous events of the keys whose latest ones are withdrawn, on routes with a history."""
+        withdrawn = [
+            name
+            for name, candidate in self._latest.items()
+            if candidate.event.withdrawn and index.states[name[0]].delivery != "latest"
+        ]
         if not withdrawn:
             return
         self._versions, _ = await collect_corrections(self._scanner, index, self._selection)

@@ -91,7 +91,7 @@ class HistoryReader:
         wanted = None
         plan = ScanPlan(cursor.ranges, {})
         if cursor.generation != index.generation:
-            wanted = await self._scanner.blocks(index, self._selection)
+            wanted = await self._wanted_blocks(index)
             plan = index.plan(wanted)
             cursor.generation = index.generation
             cursor.ranges = plan.ranges
@@ -102,12 +102,19 @@ class HistoryReader:
             return None
         cursor.ranges = []
         if wanted is None:
-            wanted = await self._scanner.blocks(index, self._selection)
+            wanted = await self._wanted_blocks(index)
         # The search for provisional results loads further blocks, which say nothing about gaps.
         blocks = list(index.blocks)
         if not await self._read_provisional(index, take):
             return None
         return await self._gaps(index, blocks, set(wanted))
+
+    async def _wanted_blocks(self, index: RouteIndex) -> list[Block]:
+        blocks = await self._scanner.blocks(index, self._selection)
+        if self._scanner.route.addr.site is not None:
+            # The superseded results of a mirror show whether their successors have arrived.
+            return blocks
+        return list(filterfalse(self._scanner.log.supersessions.covers, blocks))
 
     async def _collect_corrections(self, index: RouteIndex) -> None:
         scanner = self._scanner

@@ -59,6 +59,8 @@ class _Block(BlockBuilder):
         self.session = session
         self.size_bytes = 0
         self.is_valid = True
+        #: the size at which it ends, if that is not the usual one
+        self.end_bytes: int | None = None
         self.key_epochs: bytes | None = None
 
     def add(self, header: Header, section: bytes) -> None:
@@ -153,8 +155,15 @@ class RouteIndexer:
         size_bytes = max(BLOCK_BYTES_MIN, self._total_bytes // GROWTH, GROWTH * HASH_BYTES * len(block.keys))
         # A query for one key reads one part of a snapshot.
         size_bytes_max = BLOCK_BYTES_MIN if block.summary.snapshot_keys else BLOCK_BYTES_MAX
-        is_full = block.size_bytes >= min(size_bytes, size_bytes_max)
+        is_full = block.size_bytes >= (block.end_bytes or min(size_bytes, size_bytes_max))
         return is_full or not block.is_valid or len(block.summary.events) >= RANGES_MAX
+
+    def cut(self) -> None:
+        """Begin a new block, so that queries can skip the present one as a whole. A small one continues."""
+        if self._block is not None and self._block.size_bytes >= FLUSH_BYTES_MIN:
+            self._block.end_bytes = FLUSH_BYTES_MIN
+            if not self._in_flight:
+                self._end_block()
 
     def _end_block(self) -> None:
         block = self._block

@@ -27,6 +27,7 @@ from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.running.difference_lists import DifferenceLists
+from meshfold_mesh.consumers.pipelines.running.obsolete_values import withdraw_obsolete_values
 from meshfold_mesh.consumers.pipelines.running.repair_runner import RepairRunner
 from meshfold_mesh.consumers.pipelines.running.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
@@ -229,6 +230,9 @@ class GraphRunner(TaskRunner):
                 await self.commit()
                 await self.commit()
                 await self.checkpoints.wait_until_stored()
+                async with self._checkpointing:
+                    if head.rewind is None:
+                        await withdraw_obsolete_values(self._context, self.state)
                 if head.rewind is None:
                     head.is_recomputing = False
                     await self.commit()

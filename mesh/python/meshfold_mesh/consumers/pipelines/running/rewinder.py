@@ -157,6 +157,8 @@ class Rewinder:
             state.head.recompute(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
             state.repairs.past.reopen(FIRST_NS if rewind.since_ns is None else rewind.since_ns)
             state.repairs.forget(FIRST_NS if rewind.since_ns is None else rewind.since_ns)
+            for route in (route for route in state.spec.outputs if route.has_history and not route.local):
+                self._context.durable.indexer.of(route).cut()
             has_predecessors = state.results.repeats is not None and self._context.me.predecessors is not None
             state.commands.gaps.recompute(rewind.since_ns or 0, has_predecessors=has_predecessors)
         if any(port.is_output for port in state.spec.remote_ports):
