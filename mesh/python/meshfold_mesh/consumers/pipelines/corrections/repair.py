@@ -426,9 +426,10 @@ def _decide(
         if is_unknown or lacks_rows:
             _keep(plan, outcome, change if before is None else Change.marking(before), outcome.unknown)
         elif is_first or event.time >= max(plan.closed_ns, plan.kept_ns):
-            if before is None and lacks_input and is_partial(event):
-                # It is published, and its taint needs a reported cause.
-                outcome.unknown.append(Change.marking(event))
+            # Such an addition is published, and its taint needs a reported cause.
+            outcome.unknown += [Change.marking(event)] * (
+                before is None and lacks_input and is_partial(event)
+            )
             stays_partial = change.kind != "withdrawal" and (before is None or is_partial(before))
             if not (stays_partial and is_doubtful(event)):
                 outcome.changes.append(change)

@@ -374,10 +374,10 @@ class Ledger:
             return False
         if label.run != previous[0] and 0 < (last_run := self.last_run(address, label.writer)) < label.run:
             usage.end_run(label.writer, last_run)
-        if kind == "s":
-            # No query needs a route statement, and each would be a range of its own.
-            if not (is_from_voter and usage.statement is not None and usage.statement.seq == message.seq):
-                usage.index.add_extent(label.writer, message.seq, is_new_run=label.run != previous[0])
+        # No query needs a route statement, and each would be a range of its own.
+        is_statement = is_from_voter and usage.statement is not None and usage.statement.seq == message.seq
+        if kind == "s" and not is_statement:
+            usage.index.add_extent(label.writer, message.seq, is_new_run=label.run != previous[0])
             usage.index.add_schema(label.schema_tag, message.seq, usage.messages.floor_seq)
         usage.writers.labels[sender] = label.run, label.number
         events = label.events if kind == "s" else None
