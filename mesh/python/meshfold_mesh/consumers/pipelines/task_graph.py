@@ -226,6 +226,7 @@ class TaskGraph:
         correct_table(self.graph, route, events)
         if route in self.spec.table_inputs:
             # The lookups know which events have used these versions.
+            self.repairs.invalidate_rows(route, events)
             return
         causes = [(Range(Keys("key", key_text(own)), own.time, own.time), own.producer) for own in events]
         self.repairs.invalidate(route, causes)

@@ -190,7 +190,8 @@ class Puller:
             self._is_oversized = False
             return 1, max(size_bytes, self._window.size_bytes), PULL_BYTES_MAX
         if not self._entry_bytes:
-            return entries, size_bytes, size_bytes
+            # The window is often a multiple of an entry, and a batch that ends at its limit gets no status.
+            return entries, size_bytes, size_bytes + 1
         entries = max(1, min(entries, size_bytes // self._entry_bytes))
         size_bytes = entries * self._entry_bytes
         return entries, size_bytes, PULL_BYTES_MAX if entries == 1 else 2 * size_bytes

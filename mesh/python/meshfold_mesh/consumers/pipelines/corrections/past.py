@@ -27,6 +27,8 @@ class Past(msgspec.Struct, array_like=True):
     kept_ns: int = FIRST_NS
     #: Pairs of a time of storage, and the earliest event time among the input that it has read from then on.
     oldest: list[tuple[int, int]] = []
+    #: Repairs may have looked up rows for earlier events, which the live lookups do not know.
+    repaired_ns: int = FIRST_NS
 
     def record_time(self, time_ns: int, stored_ns: int) -> None:
         """Record the time of an event that was not stored before `stored_ns`."""

@@ -83,6 +83,14 @@ class Reach:
         self.outcome: Final[Outcome] = (
             "closed" if steps.is_closed else "marked" if steps.is_unbounded else "recomputed"
         )
+        lookups = [step for step in self.steps if step.tables]
+        #: the tables in which a repair may look up other rows than the live graph has
+        self.indirect_tables: Final = frozenset(
+            table
+            for step in lookups
+            for table in (step.tables if len(lookups) > 1 or not step.stage.looks_up_own_key else ())
+            if isinstance(table, Route)
+        )
         #: whether a window publishes its result so far
         self.has_updates: Final = steps.has_updates
         #: whether a stage gives the items other times than the index knows

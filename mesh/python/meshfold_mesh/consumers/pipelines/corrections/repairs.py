@@ -169,6 +169,15 @@ class Repairs:
                 if (keys := reach.keys_of(route, cause.keys)) is not None:
                     self._add_cause(address, cause._replace(keys=keys), producer, "input")
 
+    def invalidate_rows(self, route: Route[Any], rows: Iterable[Event[Any]]) -> None:
+        """Record that a table has changed, in case that only a repair has looked up these rows."""
+        until_ns = self.past.repaired_ns
+        late = [row for row in rows if row.time < until_ns and not self.is_rebuilding]
+        for address, (_, reach) in self._outputs.items():
+            if reach.outcome == "recomputed" and route in reach.indirect_tables:
+                for row in late:
+                    self._add_cause(address, Range(ALL_KEYS, row.time, until_ns - 1), row.producer, "stage")
+
     def invalidate_open(self, stored_ns: int, rebuilt: Container[str]) -> None:
         """Have the results recomputed that are not final yet, because a function was edited.
 
@@ -365,6 +374,8 @@ class Repairs:
                     self.invalid.add(waits, now_ns)
                 continue
             assert self._wiring is not None
+            if reach.indirect_tables and not is_marking:
+                self.past.repaired_ns = max(self.past.repaired_ns, min(results.until_ns + 1, now_ns))
             return RepairPlan(
                 self._wiring,
                 route,
