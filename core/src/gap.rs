@@ -160,6 +160,15 @@ impl Gap {
         Self::new(cause, Scope::Key(key.clone()), time, time)
     }
 
+    /// Return its part for one key. That has an id of its own.
+    pub(crate) fn of_key(&self, key: &FullKey) -> Self {
+        Self {
+            id: self.id ^ hash(4, key.as_deref().unwrap_or_default()),
+            scope: Scope::Key(key.clone()),
+            ..self.clone()
+        }
+    }
+
     /// Whether its end is not known yet.
     pub fn is_open(&self) -> bool {
         self.until >= AT_NEXT_EVENT

@@ -86,6 +86,17 @@ pub struct Record {
     pub is_provisional: bool,
 }
 
+/// What a function of `key_by` does with an item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Regrouping {
+    /// It replaces the key and the device.
+    Shared,
+    /// It replaces only the key.
+    PerDevice,
+    /// It pairs the value with the new key, for the stage of `key_writers.rs`.
+    Paired,
+}
+
 /// The trace, causality and parents of an event that is made from an item.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Lineage {
@@ -198,8 +209,14 @@ impl Item {
     }
 
     /// Give the item the key that a function of `key_by` has returned.
-    pub(crate) fn regroup(&mut self, by: &Value, per_device: bool) -> Result<(), Fault> {
-        self.key = self.regrouped(by, per_device)?;
+    pub(crate) fn regroup(&mut self, by: &Value, how: Regrouping) -> Result<(), Fault> {
+        let per_device = how == Regrouping::PerDevice;
+        let key = self.regrouped(by, per_device)?;
+        if how == Regrouping::Paired {
+            self.value = Value::List([std::mem::take(&mut self.value), by.clone()].into());
+            return Ok(());
+        }
+        self.key = key;
         self.0.origin.share(self.0.key.as_deref(), per_device);
         Ok(())
     }

@@ -117,6 +117,8 @@ pub(crate) struct Stage {
     /// Whether it or a later stage has to know of the items for which it fails.
     pub(crate) wants_gaps: bool,
     pub(crate) repaired: Repaired,
+    /// See `Lead::has_own_keys`.
+    pub(crate) has_own_keys: bool,
     /// How often the later stages want to hear of progress.
     later: Option<Beat>,
     /// Watches the items that enter it, if it may drop those of which a later stage would learn the time.
@@ -354,6 +356,7 @@ impl Node {
                     stage: digest(&[self.name.as_bytes(), &[number]]),
                     beat,
                     takes_provisional,
+                    has_own_keys: stage.has_own_keys,
                     signal: LateSignal {
                         place: (id, place),
                         repaired: stage.repaired,
@@ -455,6 +458,7 @@ impl Stage {
             gaps: InputGaps::new(&traits, is_inbox),
             traits,
             wants_gaps: false,
+            has_own_keys: false,
             repaired: Repaired::Off,
             later: None,
             progress_tracker: None,
@@ -464,7 +468,9 @@ impl Stage {
 
     /// Whether its operator gets the progress of origins.
     pub(crate) fn takes_progress(&self) -> bool {
-        self.traits.flow == Flow::Take || self.traits.expiry == Expiry::Active
+        self.traits.flow == Flow::Take
+            || self.traits.expiry == Expiry::Active
+            || self.traits.tracks_writers
     }
 
     fn beat_at(&self, port: usize) -> Option<Beat> {
@@ -502,8 +508,15 @@ impl Stage {
             }
         }
         self.traits.flow.adjust(&mut progress.news, out);
+        let changes_keys =
+            self.traits.keying_of(port) != Keying::Same && !self.traits.tracks_writers;
+        if changes_keys && matches!(progress.news, News::Writes(_, News::LEFT)) {
+            return Hop::Stop;
+        }
         if let News::Gap(gap) = &mut progress.news {
-            self.traits.keying_of(port).adjust(gap);
+            if changes_keys {
+                self.traits.keying_of(port).adjust(gap);
+            }
             if let Run::Native(operator) = &mut self.run
                 && let Some(gaps) = operator.state_gaps(port)
                 // Only a consumer can accept a loss. Elsewhere, one lost frame would taint a state for ever.

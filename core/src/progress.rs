@@ -62,7 +62,7 @@ pub enum News {
         /// The producer at the start of its chain of stages, for messages. In a report, it is only a claim of the writer.
         root: Tag,
     },
-    /// It writes this key, whose results up to this time were final without it.
+    /// It writes this key, whose results up to this time were final without it. With `News::LEFT`, it has left the key.
     Writes(FullKey, i64),
     /// It has stopped counting.
     Ended,
@@ -153,6 +153,9 @@ impl MaxAge {
 }
 
 impl News {
+    /// The time of a `Writes` whose origin no longer writes the key.
+    pub const LEFT: i64 = i64::MAX;
+
     /// Whether it says how far event time has come, so that it must not overtake items.
     pub fn is_promise(&self) -> bool {
         matches!(

@@ -308,7 +308,7 @@ def test_an_idle_key_is_named_with_its_age_and_ends_without_a_gap() -> None:
         consumer.publish("a", day * DAY, key="busy", time=day * DAY)
         consumer.clock("a", day * DAY, None)
         if day == 2:
-            ((*_, age),) = waiting_origins(consumer.graph, START + day * DAY * S)
+            ((*_, age, _),) = waiting_origins(consumer.graph, START + day * DAY * S)
             assert (age, consumer.results) == (7 * S, [])
     assert (consumer.results, consumer.causes) == ([("all", 1)] * 9, [])
 

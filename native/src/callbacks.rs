@@ -5,6 +5,7 @@ use std::slice;
 use meshfold_core::engine::{Outcome, SideItem};
 use meshfold_core::event::Event;
 use meshfold_core::item::Item;
+use meshfold_core::item::Regrouping;
 use meshfold_core::value::{UNVALIDATED, Value};
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};
@@ -82,6 +83,8 @@ pub(crate) enum CallKind {
     Key,
     /// Like `Key`, but the device stays.
     KeyPerDevice,
+    /// The result is paired with the value, and the next stage makes it the key.
+    KeyOfWriters,
     /// The result becomes the device time in ns. The value stays.
     Time,
     /// Like `Map`, but called with the sides of a join as arguments.
@@ -114,6 +117,7 @@ impl CallKind {
             "state" => Ok(Self::State),
             "key" => Ok(Self::Key),
             "key_per_device" => Ok(Self::KeyPerDevice),
+            "key_of_writers" => Ok(Self::KeyOfWriters),
             "time" => Ok(Self::Time),
             _ => Err(PyValueError::new_err(format!(
                 "unknown way to call a function: {name}"
@@ -277,9 +281,14 @@ impl Functions {
             return Ok(Outcome::Discard);
         };
         Ok(match stage.last().map(|function| function.way) {
-            Some(way @ (CallKind::Key | CallKind::KeyPerDevice)) => {
+            Some(way @ (CallKind::Key | CallKind::KeyPerDevice | CallKind::KeyOfWriters)) => {
                 let key = take_key(&made, &graph.deferred_drops)?;
-                Outcome::Key(key, way == CallKind::KeyPerDevice)
+                let how = match way {
+                    CallKind::KeyPerDevice => Regrouping::PerDevice,
+                    CallKind::KeyOfWriters => Regrouping::Paired,
+                    _ => Regrouping::Shared,
+                };
+                Outcome::Key(key, how)
             }
             Some(CallKind::Time) => Outcome::Time(instant(&made)?),
             Some(CallKind::FlatMap) => {

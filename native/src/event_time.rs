@@ -288,8 +288,8 @@ pub(crate) fn take_progress(
 }
 
 /// The route tag, the producer, the producer at the start of the chain, the key, the time of the last advance, whether it has
-/// published, and the age.
-type WaitingRow = (Tag, Tag, Tag, Option<String>, i64, bool, Option<i64>);
+/// published, the age, and whether it holds back keys that it has never written.
+type WaitingRow = (Tag, Tag, Tag, Option<String>, i64, bool, Option<i64>, bool);
 
 /// Return the origins that results have waited for since more than `idle`.
 #[pyfunction]
@@ -305,6 +305,7 @@ pub(crate) fn waiting_origins(graph: &GraphBase, now_ns: i64) -> Vec<WaitingRow>
             one.since,
             one.has_published,
             one.age,
+            one.holds_others,
         )
     });
     rows.collect()

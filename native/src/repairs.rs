@@ -133,6 +133,43 @@ pub(crate) fn observed_items(graph: &GraphBase, operator: u32, stage: usize) -> 
     .collect()
 }
 
+/// The former and the new full key of items.
+type KeyPair = (Option<String>, Option<String>);
+
+/// See `KeyWriters::keys_of`.
+#[pyfunction]
+pub(crate) fn regrouped_keys(
+    graph: &GraphBase,
+    place: (u32, usize),
+    keys: Keys,
+    producer: Option<Tag>,
+    times: (i64, i64),
+) -> PyResult<Option<Vec<KeyPair>>> {
+    let (scope, mut state) = (scope_of(&keys)?, graph.state());
+    let found =
+        (state.engine.key_writers(place)).and_then(|it| it.keys_of(&scope, producer, times));
+    let text = |key: Option<std::sync::Arc<str>>| key.as_deref().map(String::from);
+    Ok(found.map(|all| {
+        all.into_iter()
+            .map(|(former, key)| (text(former), text(key)))
+            .collect()
+    }))
+}
+
+/// Give a `key_by` of a batch run what that of the live graph knows of its writers.
+#[pyfunction]
+pub(crate) fn inherit_key_writers(
+    graph: &GraphBase,
+    place: (u32, usize),
+    live: &GraphBase,
+    live_place: (u32, usize),
+) {
+    let formers = (live.state().engine.key_writers(live_place)).map(|it| it.formers());
+    if let Some(own) = graph.state().engine.key_writers(place) {
+        own.inherit(formers.unwrap_or_default());
+    }
+}
+
 /// Return those of the events of a batch run for which a stage has failed since the last call, with the reasons.
 #[pyfunction]
 pub(crate) fn take_batch_failures<'py>(
@@ -170,6 +207,8 @@ pub(crate) struct StageReach {
     has_side_results: bool,
     #[pyo3(get)]
     looks_up_own_key: bool,
+    #[pyo3(get)]
+    tracks_writers: bool,
     /// The names of the ports that have data.
     #[pyo3(get)]
     ports: Vec<&'static str>,
@@ -217,6 +256,7 @@ impl StageReach {
             },
             needs_order: bounds.is_some_and(|it| it.needs_order),
             retimes: traits.retimes(),
+            tracks_writers: traits.tracks_writers,
             has_side_results: traits.has_side_results,
             looks_up_own_key: matches!(own, Memory::Versions { by_own_key, .. } if by_own_key),
             ports: (ports.take(bounds.map_or(usize::MAX, |it| it.ports))).collect(),

@@ -38,6 +38,7 @@ impl Engine {
     fn connect_stages(&mut self) {
         self.settle_ranks();
         self.assign_repairs();
+        self.assign_own_keys();
         let boundaries = self.nodes.iter().filter(|(_, node)| node.boundary);
         let cyclic = self.cyclic_nodes(boundaries.map(|(id, _)| *id).collect());
         for (id, node) in &mut self.nodes {

@@ -11,6 +11,7 @@ use crate::node::Sink;
 use crate::operator::Cuts;
 use crate::operator::batch_run::{BatchRun, Observed};
 use crate::operator::invalid::{FinalTimes, Repaired, StagePlace};
+use crate::operator::key_writers::KeyWriters;
 use crate::operator::traits::{Keeps, Keying, Traits};
 
 /// The time of storage in a batch run. No event is ahead of it, and no origin ends by it.
@@ -67,6 +68,43 @@ impl Engine {
                 node.stages[place.1].repaired = repaired;
             }
         }
+    }
+
+    /// Tell each stage whether its keys are from a `key_by` that waits only for their writers.
+    pub(super) fn assign_own_keys(&mut self) {
+        let (mut open, mut seen) = (Vec::new(), BTreeSet::new());
+        for (id, node) in &mut self.nodes {
+            for (at, stage) in node.stages.iter_mut().enumerate() {
+                stage.has_own_keys = false;
+                open.extend(
+                    stage
+                        .traits
+                        .tracks_writers
+                        .then_some(Next::Behind((*id, at))),
+                );
+            }
+        }
+        while let Some(next) = open.pop() {
+            match next {
+                _ if !seen.insert(next) => {}
+                Next::Route(route) => open.extend(self.readers_of(route)),
+                Next::Behind(place) => open.extend(self.next_after(place)),
+                Next::Into(place, port) => {
+                    let node = self.nodes.get_mut(&place.0);
+                    match node.and_then(|node| node.stages.get_mut(place.1)) {
+                        Some(stage) if stage.traits.keying_of(port) == Keying::Any => continue,
+                        Some(stage) => stage.has_own_keys = true,
+                        None => {}
+                    }
+                    open.push(Next::Behind(place));
+                }
+            }
+        }
+    }
+
+    /// Return a stage if it is such a `key_by`.
+    pub fn key_writers(&mut self, (id, stage): StagePlace) -> Option<&mut KeyWriters> {
+        self.nodes.get_mut(&id)?.operator(stage)?.key_writers()
     }
 
     /// Return the outputs that the results of a stage with some keys can affect.

@@ -66,8 +66,8 @@ pub enum Outcome {
     Value(Value),
     /// Several values.
     Values(Vec<Value>),
-    /// The new key of the item, and whether it keeps its device.
-    Key(Value, bool),
+    /// The new key of the item, and what to do with it.
+    Key(Value, crate::item::Regrouping),
     /// The device time of the item, ns. The value stays.
     Time(i64),
     /// Drop the item.
@@ -718,7 +718,7 @@ impl Engine {
             (Outcome::Value(value), Some(_)) => {
                 self.stack.push(Work::behind(id, stage, item.with(value)));
             }
-            (Outcome::Key(key, per_device), _) => match item.regroup(&key, per_device) {
+            (Outcome::Key(key, how), _) => match item.regroup(&key, how) {
                 Ok(()) => self.stack.push(Work::behind(id, stage, item)),
                 Err(fault) => {
                     self.pass_failure(id, (stage, 0), &item.position());

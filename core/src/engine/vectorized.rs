@@ -711,7 +711,7 @@ fn outcome_of(mut item: Item, outcome: Outcome, mut emit: impl FnMut(Item)) -> O
                 emit(item.clone().with(value));
             }
         }
-        Outcome::Key(key, per_device) => match item.regroup(&key, per_device) {
+        Outcome::Key(key, how) => match item.regroup(&key, how) {
             Ok(()) => emit(item),
             Err(fault) => return Some(fault.into()),
         },

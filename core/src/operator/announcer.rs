@@ -4,17 +4,18 @@
 //! events, origins that have ended, and the merged origin. Every report has that one, so that a reader which starts later
 //! also waits for an origin that is offline.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::invalid::LateSignal;
+use super::keyed::Key;
 use super::traits::{Keeps, Traits, Updates, Values};
 use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, ROUTE_WRITERS, Table, load, save};
 use crate::event::Tag;
 use crate::format_level::FormatLevel;
 use crate::gap::{Cause, Gap, Scope};
-use crate::origin::{ANY_SOURCE, OriginId, WriterId};
+use crate::origin::{ANY_SOURCE, OriginId, STAND_IN, WriterId};
 use crate::progress::{News, Progress, REPORT_ENTRIES_MAX, Report, SKEW_MAX};
 
 /// The precision of the times in reports, ns.
@@ -33,6 +34,9 @@ const KEYED_ENTRIES_MAX: usize = 1024;
 type Entries = Vec<(OriginId, News)>;
 /// Returns the device of the input route with a tag, if it is the match of a route with placeholders.
 type DeviceOf<'a> = &'a dyn Fn(Tag) -> Option<Arc<str>>;
+
+/// In a step, the time of a `News::Writes` that only takes back `News::LEFT`.
+const RETURNED: i64 = News::LEFT - 1;
 
 /// The order of the statements of a writer in a report.
 const RESUMED: u8 = 0;
@@ -55,6 +59,10 @@ pub struct Announcer {
     gaps: BTreeMap<(WriterId, u64), Gap>,
     /// The writers whose gaps a retirement has shortened since the last report, with their `News::GapsEnd`.
     gaps_ends: BTreeMap<WriterId, i64>,
+    /// The keys that origins have left since the last report, and have not written again.
+    left: BTreeSet<(OriginId, Key)>,
+    /// Whether `left` or `step` may have any.
+    has_left: bool,
     has_ended: bool,
     has_events: bool,
     /// Whether this run has reported all origins.
@@ -80,6 +88,8 @@ pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
         statements: BTreeMap::new(),
         gaps: BTreeMap::new(),
         gaps_ends: BTreeMap::new(),
+        left: BTreeSet::new(),
+        has_left: false,
         has_ended: false,
         has_events: false,
         has_reported: false,
@@ -100,7 +110,13 @@ impl Announcer {
         let merged = self.watermarks.merged_id();
         for Progress { origin, news, .. } in self.step.drain(..) {
             match news {
-                News::Writes(..) | News::Outage(_) => self.urgent.push((origin, news)),
+                News::Writes(key, News::LEFT) => drop(self.left.insert((origin, key))),
+                News::Writes(key, RETURNED) => drop(self.left.remove(&(origin, key))),
+                News::Writes(ref key, _) => {
+                    self.left.remove(&(origin, key.clone()));
+                    self.urgent.push((origin, news));
+                }
+                News::Outage(_) => self.urgent.push((origin, news)),
                 News::Declared { wait: 1.., .. } => {
                     self.pending.remove(&origin);
                     self.urgent.push((origin, news));
@@ -148,6 +164,7 @@ impl Announcer {
             || has_longer_wait
             || self.waits_less
             || !self.urgent.is_empty()
+            || !self.left.is_empty()
             || self.has_changed_gaps()
         {
             Some(0)
@@ -195,6 +212,7 @@ impl Announcer {
 
     /// Confine the gaps of writers to the devices of their routes, because a history cannot tell which keys a writer has.
     fn name_devices(&self, entries: &mut Entries, device_of: DeviceOf<'_>) {
+        self.name_keys(entries);
         for (origin, news) in entries {
             if let News::Gap(gap) = news
                 && gap.scope == Scope::Writer
@@ -204,6 +222,28 @@ impl Announcer {
                 gap.scope = Scope::Device(device);
             }
         }
+    }
+
+    /// Replace the gaps of writers by those of their own keys.
+    fn name_keys(&self, entries: &mut Entries) {
+        for (origin, news) in std::mem::take(entries) {
+            if let News::Gap(gap) = news {
+                let gaps = self.watermarks.by_own_keys(origin.writer(), gap);
+                entries.extend(gaps.into_iter().map(|own| (origin, News::Gap(own))));
+            }
+        }
+    }
+
+    /// Return the entries for the origins that have left a key. The gaps of this report still have that key.
+    fn take_left(&mut self) -> Entries {
+        self.has_left = false;
+        let (mut out, mut entries) = (Out::default(), Vec::new());
+        for (origin, key) in std::mem::take(&mut self.left) {
+            self.watermarks.leave(0, origin, &key, &mut out);
+            entries.push((origin, News::Writes(key, News::LEFT)));
+        }
+        entries.extend(out.progress.into_iter().map(|(_, it)| (it.origin, it.news)));
+        entries
     }
 
     /// Return the entries that end the gaps of retired writers.
@@ -243,7 +283,8 @@ impl Announcer {
         self.watermarks.repeat(!self.has_reported, &mut out);
         let repeated = out.progress.into_iter();
         (self.pending).extend(repeated.map(|(_, progress)| (progress.origin, progress.news)));
-        let (mut gaps, filled) = self.take_gaps();
+        let (mut gaps, mut filled) = self.take_gaps();
+        self.name_keys(&mut filled);
         self.name_devices(&mut gaps, device_of);
         (self.has_reported, self.has_ended, self.has_events) = (true, false, false);
 
@@ -285,7 +326,16 @@ impl Announcer {
             let entries = entries.to_vec();
             Report { epoch, entries }.encode()
         };
-        [(before, KEYED_ENTRIES_MAX), (after, REPORT_ENTRIES_MAX)]
+        // They follow the events of their keys, and the report ends with `Complete`.
+        let left = self.take_left();
+        let most = if left.is_empty() && !self.watermarks.has_own_keys {
+            REPORT_ENTRIES_MAX
+        } else {
+            KEYED_ENTRIES_MAX
+        };
+        let end = after.len() - 1;
+        after.splice(end..end, left.into_iter().map(named));
+        [(before, KEYED_ENTRIES_MAX), (after, most)]
             .map(|(entries, most)| entries.chunks(most).map(encode).collect())
     }
 }
@@ -301,6 +351,7 @@ impl Operator for Announcer {
 
     fn lead(&mut self, lead: Lead) {
         self.signal = lead.signal;
+        self.watermarks.has_own_keys = lead.has_own_keys;
     }
 
     fn beat_of(&self, _port: usize) -> Option<Beat> {
@@ -310,6 +361,16 @@ impl Operator for Announcer {
     fn on_item(&mut self, _port: usize, item: Item, out: &mut Out) {
         self.has_events = true;
         self.statements.remove(&(STOPPED, item.origin.id.writer()));
+        if self.has_left && !item.origin.has(STAND_IN) {
+            for origin in item.origin.ids().chain([item.origin.counted()]) {
+                let news = News::Writes(item.key.clone(), RETURNED);
+                self.step.push(Progress {
+                    origin,
+                    epoch: 0,
+                    news,
+                });
+            }
+        }
         self.watermarks.pass_item(&item, out);
         self.collect(out);
     }
@@ -323,6 +384,10 @@ impl Operator for Announcer {
                 Some(since) if since <= gap.until => gap.since = gap.since.max(since),
                 _ => return,
             }
+        }
+        if matches!(progress.news, News::Writes(_, News::LEFT)) {
+            self.has_left = true;
+            return self.step.push(progress);
         }
         if let Some(time) = progress.news.gaps_end() {
             let last = time.max(out.storage_time().saturating_add(SKEW_MAX));

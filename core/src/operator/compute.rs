@@ -52,7 +52,19 @@ pub(super) fn filter(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     Ok(Box::new(Filter(compile(with)?)))
 }
 
+/// The settings of a `key` that waits only for the writers of each key.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OwnKey {
+    expr: Option<Expr>,
+    #[serde(rename = "waits_for")]
+    _waits_for: String,
+}
+
 pub(super) fn key(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    if with["waits_for"] == "writers" {
+        return Ok(super::key_writers::build(config::<OwnKey>(with)?.expr));
+    }
     Ok(Box::new(config::<Key>(with)?))
 }
 

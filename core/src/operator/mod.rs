@@ -43,6 +43,7 @@ pub mod inputs;
 mod interval;
 pub mod invalid;
 mod join;
+pub mod key_writers;
 mod keyed;
 mod literal;
 mod lookup;
@@ -106,6 +107,8 @@ pub struct Lead {
     pub beat: Option<watermark::Beat>,
     /// Whether they take provisional results.
     pub takes_provisional: bool,
+    /// Whether its keys are from a `key_by` that waits only for their writers.
+    pub has_own_keys: bool,
     /// How it reports its late items.
     pub signal: LateSignal,
 }
@@ -271,6 +274,11 @@ pub trait Operator: Send {
 
     /// The operator as a native template, if it is one.
     fn template(&mut self) -> Option<&mut template::Runner> {
+        None
+    }
+
+    /// The operator as a `key_by` that waits only for the writers of each key, if it is one.
+    fn key_writers(&mut self) -> Option<&mut key_writers::KeyWriters> {
         None
     }
 

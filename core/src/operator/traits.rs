@@ -40,6 +40,8 @@ pub struct Traits {
     pub(crate) expiry: Expiry,
     /// Whether it is a `key_by`.
     pub regroups: bool,
+    /// Whether it is one that keeps the writers of each key, and so gives gaps their new keys itself.
+    pub tracks_writers: bool,
     /// Whether it may be added to a pipeline or removed, without a loss of the saved state.
     pub is_plain: bool,
     /// Whether its results belong to earlier events than the present one, which is then not to blame for their failures.
@@ -221,6 +223,7 @@ impl Traits {
             reads: None,
             expiry: Expiry::Never,
             regroups: false,
+            tracks_writers: false,
             is_plain: false,
             collects: false,
             timed: false,
@@ -333,7 +336,9 @@ impl Traits {
 
     /// Whether it is a `key_by` that may give several devices one key.
     pub fn shares_keys(&self) -> bool {
-        self.regroups && matches!(self.keying_of(0), Keying::Same | Keying::Any)
+        self.regroups
+            && !self.tracks_writers
+            && matches!(self.keying_of(0), Keying::Same | Keying::Any)
     }
 
     /// Return by how much an input can be later than a result that depends on it. `i64::MAX`: by any time.

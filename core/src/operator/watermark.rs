@@ -7,7 +7,7 @@
 //!
 //! Origins belong to writers (`writers.rs`), whose clocks can fire timers early (`early.rs`), and whose gaps taint results
 //! (`coverage.rs`). A writer counts from before its first event (`declared.rs`). `lagging.rs` limits the wait for a slow origin.
-//! `finality.rs` tells a repair what is final, and what has changed since.
+//! `own_keys.rs` has the keys that an origin can leave. `finality.rs` tells a repair what is final, and what has changed since.
 //!
 //! Invariants
 //! - No clock decides what is late or final. Only the items, the progress reports and their times of storage do.
@@ -25,6 +25,7 @@ mod finality;
 mod keys;
 mod lagging;
 mod origins;
+mod own_keys;
 mod passing;
 mod resets;
 mod writers;
@@ -210,6 +211,10 @@ pub(super) struct Watermarks {
     /// Tells the origins of the results from those of other stages. 0 if the items keep their origins.
     stage: u64,
     pub(super) signal: LateSignal,
+    /// See `Lead::has_own_keys`.
+    pub(super) has_own_keys: bool,
+    /// No key that follows the most advanced origin is due earlier.
+    followers_due: i64,
 }
 
 impl Watermarks {
@@ -245,6 +250,8 @@ impl Watermarks {
             lead: None,
             stage: 0,
             signal: LateSignal::default(),
+            has_own_keys: false,
+            followers_due: NOTHING,
         }
     }
 
@@ -345,6 +352,9 @@ impl Watermarks {
         known.is_derived |= origin.has(DERIVED);
         if origin.has(BY_KEY | BY_DEVICE) && !origin.has(BOUNDED | SHARED) && known.key.is_none() {
             known.key.clone_from(&item.key);
+        }
+        if origin.has(SHARED) {
+            known.written |= own_keys::key_bit(&item.key);
         }
         known.published = match origin.published {
             0 if has_own_time && !id.is_local() => item.time,
@@ -461,6 +471,7 @@ impl Watermarks {
             News::Outage(outage) => return self.pass_outage(writer.1, outage, out),
             News::Retired(time) if self.clock.watermark => self.end_all_gaps(writer.1, time, out),
             _ if self.clock.watermark && !matches!(news, News::Gap(_) | News::Reset) => {}
+            News::Writes(key, News::LEFT) => self.take_leave(port, origin, &key, out),
             News::Reached { .. } | News::Writes(..) if self.clock.has_own_time() => {}
             News::Reached {
                 time,
@@ -608,7 +619,7 @@ impl Watermarks {
         }
         let due = self.keys.iter().map(|(key, entry)| entry.state.place(key));
         self.waiting.extend(due.flatten());
-        self.has_ready = true;
+        (self.has_ready, self.followers_due) = (true, UNKNOWN);
         let early = self.keys.iter().map(|(key, it)| it.state.early_place(key));
         self.early = early.flatten().collect();
         self.holds.clear();
@@ -659,5 +670,6 @@ impl Watermarks {
         self.adopted = None;
         self.last = None;
         self.has_ready = self.first_waiting(READY).is_some();
+        self.followers_due = UNKNOWN;
     }
 }

@@ -22,6 +22,9 @@ def main() -> int:
     parser.add_argument("--rewinds", action="store_true", help="begin with wrong code, and rewind")
     parser.add_argument("--edits", action="store_true", help="edit the program, load history, and rewind")
     parser.add_argument("--alarms", action="store_true", help="also draw hysteresis with delays")
+    parser.add_argument(
+        "--billing", action="store_true", help="also draw customers, totals so far and shifts"
+    )
     parser.add_argument("--link", action="store_true", help="also run the last consumer behind a link")
     parser.add_argument("--reduce", action="store_true", help="print the fewest steps that still fail")
     arguments = parser.parse_args()

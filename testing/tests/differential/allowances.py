@@ -63,6 +63,9 @@ class Allowance(NamedTuple):
 
 def _unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
     """Yield the readings that may come after their results, because no reader could know of their origin."""
+    if is_shared(plan, stages) and any(stage.waits_for_writers for stage in stages):
+        # A key knows of an origin only from its first row, which may be that of a window.
+        yield _EVERYWHERE
     has_join = any(stage.kind == "join" for stage in stages)
     before = list(takewhile(lambda stage: stage.kind in ("map", "filter"), stages))
     for device in plan.clocks if is_shared(plan, stages) or has_join else ():
@@ -90,9 +93,14 @@ def _follows_store(stages: Sequence[Stage]) -> bool:
     """Return whether a replay takes the readings in the order of the store, like the first run.
 
     Windows, joins and sorting stages wait for the writers that a replay has yet to read. A `process` that
-    does not sort cannot, because its results depend on when its timers fire between its values.
+    does not sort cannot, because its results depend on when its timers fire between its values. Nor
+    can a key that waits only for its writers, if it gets the results of an earlier stage.
     """
+    timed = [place for place, stage in enumerate(stages) if stage.kind not in STATELESS]
+    if any(stage.waits_for_writers for stage in stages[min(timed, default=len(stages)) :]):
+        return True
     # After `key_by`, a key waits for all origins, and so for those writers.
+    stages = [stage for stage in stages if not stage.waits_for_writers]
     first = next(
         (stage for stage in stages if stage.kind not in ("map", "filter", "check", "lookup", "union")), None
     )

@@ -6,6 +6,7 @@ from itertools import count
 from typing import Final, Literal, NamedTuple
 
 from testing.tests.differential.allowances import ALLOWANCES, LIMITS, Allowance
+from testing.tests.differential.billing_plan import suits_billing, with_billing
 from testing.tests.differential.comparison import NOTHING_COMPARED, Comparison
 from testing.tests.differential.edit_plan import with_edits
 from testing.tests.differential.in_mesh import run_in_mesh
@@ -17,7 +18,7 @@ from testing.tests.differential.outputs import REPLAY, Output, consumer_name
 from testing.tests.differential.plan import Plan, Reading, draw_plan
 
 COMMAND: Final = "python -m testing.tests.differential"
-type Option = Literal["mesh", "rewinds", "edits", "alarms", "link"]
+type Option = Literal["mesh", "rewinds", "edits", "alarms", "billing", "link"]
 
 
 class Verdict(NamedTuple):
@@ -39,6 +40,8 @@ def plan_of(seed: int, options: Collection[Option] = ()) -> Plan:
         )
         for attempt in count()
     )
+    if "billing" in options:
+        plans = (with_billing(plan) for plan in plans if suits_billing(plan))
     plan = next(filter(_has_rows, plans))
     if "edits" in options:
         plan = with_edits(plan)

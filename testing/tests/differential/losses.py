@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from testing.tests.differential.oracle import INVALID, METERS, Stage
+from testing.tests.differential.oracle import INVALID, LANDLORD, METERS, MOVER, Stage
 from testing.tests.differential.outputs import Output
 from testing.tests.differential.pipelines import TIME_WINDOWS, delay_s
 from testing.tests.differential.plan import QUIET_S, STEP_S, VICTIM, Fault, Plan, Reading
@@ -45,7 +45,18 @@ class Span(NamedTuple):
 
 def is_shared(plan: Plan, stages: Sequence[Stage]) -> bool:
     """Return whether any device may contribute to a result."""
-    return plan.layout == "shared keys" or any(stage.by in ("all", "key") for stage in stages)
+    return plan.layout == "shared keys" or any(stage.by in ("all", "key", "customer") for stage in stages)
+
+
+def _owners(plan: Plan, stages: Sequence[Stage], device: str | None) -> list[str | None]:
+    """Return the devices or customers whose results may depend on a device. None stands for all."""
+    if is_shared(plan, [stage for stage in stages if not (stage.waits_for_writers and stage.by != "all")]):
+        return [None]
+    if plan.layout == "fleet" and next((s.by for s in stages if s.by not in ("", "parity")), "") == "key":
+        # The devices have the same keys.
+        return [None]
+    is_moved = device == MOVER and any(stage.by == "customer" for stage in stages)
+    return [device, LANDLORD] if is_moved else [device]
 
 
 def affected(
@@ -67,11 +78,12 @@ def affected(
     before_s = inf if any(stage.kind == "buckets" for stage in stages) else reach_s
     return [
         Span(
-            None if is_shared(plan, stages) else device,
+            owner,
             since_s - before_s,
             until_s + reach_s + empty_s if is_bounded or not has_state else inf,
         )
         for device, since_s, until_s in spans
+        for owner in _owners(plan, stages, device)
     ]
 
 

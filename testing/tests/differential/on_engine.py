@@ -507,8 +507,12 @@ class Task:
         if self._is_replaying or repairs.invalid.taken or repairs.due_s > 0:
             return
         doubtful = [
-            Range.of_gap(gap)._replace(keys=Keys("device", device) if device else Keys("all"))
-            for (tag, *_), gap in self._gaps.items()
+            (
+                Range.of_gap(gap)._replace(keys=Keys("device", device) if device else Keys("all")),
+                producer if gap.cause in ("offline", "behind", "retired") else None,
+            )
+            for (tag, producer, _), gap in self._gaps.items()
+            if gap.scope != "key" or gap.cause == "repeat"
             if is_unstored(gap.cause, gap.since_ns) and not gap.is_filled and self._wiring.has_stateful_stages
             for device in [split_key(gap.key)[0] or self._store.devices.get(tag)]
         ]

@@ -9,7 +9,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from itertools import accumulate, groupby, pairwise
+from functools import cache
+from itertools import accumulate, count, groupby, pairwise
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -34,7 +35,8 @@ class Stage:
     slide_s: int = 0
     aggregate: str = ""
     zone: str = ""
-    #: the new key of `key_by`: `all`, `key`, `device`, or `parity` for that of the value within its device
+    #: the new key of `key_by`: `all`, `key`, `device`, `parity` for that of the value within its device, or
+    #: `customer`. `span` is then the time of a move, in seconds since 1970
     by: str = ""
     out_of_orderness_s: int = 0
     grace_s: int = 0
@@ -47,6 +49,11 @@ class Stage:
     in_python: bool = False
     #: the number of fields if a window computes a record, of which it passes on the first
     fields: int = 0
+    #: the width of a calendar window, or 0 for a day, and the local time at which its day starts
+    hours: int = 0
+    origin: str = ""
+    update_every_s: int = 0
+    waits_for_writers: bool = False
 
     def __repr__(self) -> str:
         settings = (f"{name}={value}" for name, value in vars(self).items() if value and name != "kind")
@@ -72,6 +79,9 @@ INVALID: Final = 99
 #: The limits of `hysteresis`.
 LOW: Final = 2
 HIGH: Final = 5
+#: Each device has a customer with its name. Until its move, `MOVER` belongs to `LANDLORD`.
+CUSTOMERS: Final = ("truck-1", "truck-2", "truck-3", "truck-4")
+LANDLORD, MOVER = CUSTOMERS[:2]
 
 
 def tariff(key: str | None) -> float:
@@ -94,7 +104,7 @@ def results(
     """
     for stage in stages:
         if stage.kind == "key_by":
-            rows = [_regrouped(stage.by, row) for row in rows]
+            rows = [_regrouped(stage, row) for row in rows]
         elif stage.kind == "map":
             rows = [row._replace(value=row.value * 2) for row in rows]
         elif stage.kind == "filter":
@@ -115,7 +125,13 @@ def _by_key(rows: Iterable[Row]) -> Iterable[list[Row]]:
     return keys.values()
 
 
-def _regrouped(by: str, row: Row) -> Row:
+def _regrouped(stage: Stage, row: Row) -> Row:
+    by = stage.by
+    if by == "customer":
+        owner = next((name for name in CUSTOMERS if (row.device or row.key or "").startswith(name)), MOVER)
+        return row._replace(
+            device=None, key=LANDLORD if owner == MOVER and row.time < stage.span_ns else owner
+        )
     if by == "parity":
         return row._replace(key="odd" if row.value % 2 else "even")
     return row._replace(device=None, key={"all": "all", "key": row.key, "device": row.device}[by])
@@ -176,14 +192,21 @@ def _windows(stage: Stage, rows: list[Row]) -> Iterator[Row]:
         yield rows[0]._replace(time=end - 1, value=float(value))
 
 
-def _days(stage: Stage, rows: list[Row]) -> Iterator[Row]:
-    def end_of(row: Row) -> int:
-        midnight = datetime.fromtimestamp(row.time // SECOND, ZoneInfo(stage.zone)).replace(
-            hour=0, minute=0, second=0
-        )
-        return int((midnight + timedelta(days=1)).timestamp()) * SECOND
+@cache
+def _calendar_end(stage: Stage, quarter: int) -> int:
+    """Return the first later quarter of an hour at which the clocks show a new period."""
+    origin = datetime.fromisoformat(f"2000-01-01 {stage.origin or '00:00'}")
 
-    ends = [end_of(row) for row in rows]
+    def period(quarter: int) -> int:
+        local = datetime.fromtimestamp(quarter * 900, ZoneInfo(stage.zone)).replace(tzinfo=None)
+        return (local - origin) // timedelta(hours=stage.hours or 24)
+
+    reached = max(map(period, range(quarter - 8, quarter + 1)))
+    return next(later for later in count(quarter + 1) if period(later) > reached) * 900 * SECOND
+
+
+def _days(stage: Stage, rows: list[Row]) -> Iterator[Row]:
+    ends = [_calendar_end(stage, row.time // SECOND // 900) for row in rows]
     for end in sorted(set(ends)):
         yield _aggregated(stage, [row for row, own in zip(rows, ends, strict=True) if own == end], end - 1)
 

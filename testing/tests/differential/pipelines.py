@@ -168,5 +168,5 @@ def needs_ascending_times(stages: Sequence[Stage]) -> bool:
 
 def delay_s(stage: Stage) -> int:
     """Return an upper bound for the event time between a row and the moment when its results are final."""
-    span_s = 25 * 3600 if stage.kind == "calendar" else 2 * stage.span
+    span_s = 25 * 3600 if stage.kind == "calendar" else 0 if stage.kind == "key_by" else 2 * stage.span
     return span_s + stage.out_of_orderness_s + stage.grace_s

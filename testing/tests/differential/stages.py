@@ -3,12 +3,25 @@
 import json
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import meshfold as mf
 from core.tests.window_kinds import windowed
 from meshfold.core import KeyState, Pipeline, event_time, if_else, increase, time_weighted_mean
-from testing.tests.differential.oracle import AGGREGATES, HIGH, INVALID, LOW, NO_MATCH, SECOND, Stage, whole
+from meshfold_core.operators.expressions import expression
+from testing.tests.differential.oracle import (
+    AGGREGATES,
+    CUSTOMERS,
+    HIGH,
+    INVALID,
+    LANDLORD,
+    LOW,
+    MOVER,
+    NO_MATCH,
+    SECOND,
+    Stage,
+    whole,
+)
 from testing.tests.differential.pipelines import TIME_WINDOWS
 from testing.tests.differential.plan import OFFICE, UNDECLARED, Plan
 
@@ -89,7 +102,7 @@ def build(
         elif stage.kind == "lookup":
             pipe = pipe.lookup_join(table, mf.value[0] + mf.value[1], missing="wait", wait="8d")
         elif stage.kind == "key_by":
-            pipe = _regroup(pipe, stage.by)
+            pipe = _regroup(pipe, stage)
         elif stage.kind != "handler":
             pipe = _other(pipe, stage)
     return pipe
@@ -101,6 +114,7 @@ def _time_options(stage: Stage) -> dict[str, Any]:
         "grace": stage.grace_s,
         "idle": stage.idle_s,
         "expire": stage.expire_s,
+        "update_every": stage.update_every_s,
     }
     return {name: f"{value}s" for name, value in seconds.items() if value}
 
@@ -113,17 +127,35 @@ def _window_options(stage: Stage) -> dict[str, Any]:
     extents: dict[str, dict[str, Any]] = {
         "tumbling": {"width": f"{stage.span}s"},
         "hopping": {"width": f"{stage.span}s", "slide": f"{stage.slide_s}s"},
-        "calendar": {"every": "1d", "zone": stage.zone},
+        "calendar": {"every": f"{stage.hours}h" if stage.hours else "1d", "zone": stage.zone}
+        | ({"origin": stage.origin} if stage.origin else {}),
         "session": {"gap": f"{stage.span}s"},
         "count_window": {"size": stage.span},
     }
     return extents[stage.kind] | _time_options(stage) | ({"empty": True} if stage.is_outer else {})
 
 
-def _regroup(pipe: Pipeline[float, Any], by: str) -> Pipeline[float, Any]:
+def _customer(stage: Stage) -> str:
+    """Return the expression for the customer of a row."""
+    text = f"'{LANDLORD}' if event_time < {stage.span_ns} else '{MOVER}'"
+    for name in (name for name in CUSTOMERS if name != MOVER):
+        is_own = " or ".join(f"coalesce(event_device, key, '') == '{name}{end}'" for end in ("", "-a", "-b"))
+        text = f"'{name}' if {is_own} else ({text})"
+    return text
+
+
+def _waits_for(stage: Stage) -> Literal["all", "writers"]:
+    return "writers" if stage.waits_for_writers else "all"
+
+
+def _regroup(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[float, Any]:
+    by = stage.by
+    if by == "customer":
+        return pipe.key_by(expression(_customer(stage)), waits_for=_waits_for(stage))
     if by == "parity":
         return pipe.key_by(lambda value: "odd" if value % 2 else "even", per_device=True)
-    return pipe.key_by(lambda _: "all") if by == "all" else pipe.key_by(mf.key if by == "key" else mf.device)
+    keys: dict[str, Any] = {"all": lambda _: "all", "key": mf.key, "device": mf.device}
+    return pipe.key_by(keys[by], waits_for=_waits_for(stage))
 
 
 def _other(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[Any, Any]:
@@ -236,8 +268,10 @@ def _templates(stages: Sequence[Stage]) -> list[tuple[str, dict[str, Any]]]:
             templates.append(("window", {"aggregate": aggregate, **_window_options(stage)}))
         elif stage.kind == "key_by":
             parity = "'odd' if value % 2 == 1 else 'even'"
-            by = {"all": "'all'", "key": "key", "device": "event_device", "parity": parity}[stage.by]
-            templates.append(("key_by", {"by": by, "per_device": stage.by == "parity"}))
+            forms = {"all": "'all'", "key": "key", "device": "event_device", "parity": parity}
+            by = forms.get(stage.by) or _customer(stage)
+            settings = {"by": by, "per_device": stage.by == "parity", "waits_for": _waits_for(stage)}
+            templates.append(("key_by", settings))
         elif stage.kind == "alarm":
             templates.append(("hysteresis", {"low": LOW, "high": HIGH, **_delays(stage)}))
             templates.append(("compute", {"expression": "to_float(value)"}))

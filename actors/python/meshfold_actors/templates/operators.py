@@ -389,14 +389,17 @@ def lookup_join(
 
 
 @_operator("in T", "out T", state=(), by="value")
-def key_by(by: Expression, per_device: bool = False) -> _Operator:
+def key_by(
+    by: Expression, per_device: bool = False, waits_for: Literal["all", "writers"] = "all"
+) -> _Operator:
     """Regroups the values by the expression `by`, which replaces their key and their device.
 
     `key` combines the same tag of all devices, and `event_device` all tags of each device. With `per_device`,
-    the values keep their device.
+    the values keep their device. With `waits_for = "writers"`, the results of a key wait only for the devices
+    that write it.
     """
     key = expression(by)
-    return _Operator(lambda values, _: values.key_by(key, per_device=per_device))
+    return _Operator(lambda values, _: values.key_by(key, per_device=per_device, waits_for=waits_for))
 
 
 @_operator("in T", "out T", state=(), seconds=5)

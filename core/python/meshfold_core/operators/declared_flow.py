@@ -172,7 +172,7 @@ def _returned(way: str, function: Callable[..., Any], value: Declared) -> Declar
     """Return the type of the result of a function."""
     if way == "filter":
         return value.filtered()
-    if way in ("key", "key_per_device", "time") or getattr(function, "passes_value", False):
+    if way in ("key", "key_per_device", "key_of_writers", "time") or getattr(function, "passes_value", False):
         return value
     if isinstance(function, NamedAggregates):
         value.use_null()

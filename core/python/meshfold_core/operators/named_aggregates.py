@@ -27,7 +27,7 @@ class NamedAggregates:
 
 def _passes_values(stage: Stage) -> bool:
     if stage.function is not None:
-        return stage.config.get("way") in ("filter", "key", "key_per_device", "time")
+        return stage.config.get("way") in ("filter", "key", "key_per_device", "key_of_writers", "time")
     traits = traits_of(stage.kind, stage.config)
     return traits is not None and traits.values == "input"
 

@@ -9,7 +9,7 @@ The methods for rates, keyed state, windows and joins are in `methods/`.
 
 from annotationlib import Format, get_annotations
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Unpack, cast, overload
 
 from meshfold_core.concurrency.async_functions import reject_async
 from meshfold_core.durations import Duration, EventDuration, event_ns, positive_ns
@@ -203,13 +203,20 @@ class Pipeline[T, End = Any](
         """
         return self.stage(Stage("foreign", {"way": "flat_map"}, function=f))
 
-    def key_by(self, f: Callable[[T], Hashable] | Expr, *, per_device: bool = False) -> Pipeline[T, End]:
+    def key_by(
+        self,
+        f: Callable[[T], Hashable] | Expr,
+        *,
+        per_device: bool = False,
+        waits_for: Literal["all", "writers"] = "all",
+    ) -> Pipeline[T, End]:
         """Regroup the events by a new key. Later stages keep separate state for each key, and join by it.
 
         The new key replaces both the key and the device. So on a route with placeholders, `key_by(key)`
         combines the same tag of all devices, and `key_by(device)` all tags of each device. Any origin may
         write the new key, so its windows and timers wait for all origins of the input, unless it is the
-        device or you pass `per_device`. The events for which `f` gives None have no key, and form one group.
+        device, or you pass `per_device` or `waits_for`. The events for which `f` gives None have no key, and
+        form one group.
 
         >>> parity = graph.pipe(ticks).key_by(lambda tick: "odd" if tick % 2 else "even")
         >>> with parity.scan(sum_()).stream() as sums:
@@ -218,7 +225,21 @@ class Pipeline[T, End = Any](
         [1, 2, 4, 6]
 
         :param per_device: keep the device, so that the events of different devices stay apart
+        :param waits_for: with `"writers"`, a key waits for, and is tainted by, only the devices that have
+            written it and have not moved to another key. A device that writes it later repairs its results
+        :raises WiringError: if both are given
         """
+        check_choice("waits_for", waits_for, ("all", "writers"))
+        if waits_for == "writers":
+            if per_device:
+                raise WiringError(
+                    "with per_device, a key already waits only for its own device",
+                    fix="remove waits_for",
+                    item="waits_for",
+                )
+            if isinstance(f, Expr):
+                return self.stage(Stage("key", {"expr": f.form, "waits_for": waits_for}))
+            return self.stage(computed("key_of_writers", f, "key"), Stage("key", {"waits_for": waits_for}))
         stage = computed("key_per_device" if per_device else "key", f, "key")
         if per_device and stage.kind == "key":
             stage = Stage("key", {**stage.config, "per_device": True})

@@ -146,7 +146,7 @@ class _Flow:
 
     def _returned(self, number: int, known: Known) -> Known:
         run = self.runs[self._spec["stages"][number]["function"]]
-        if run[-1][0] in ("key", "key_per_device", "time"):
+        if run[-1][0] in ("key", "key_per_device", "key_of_writers", "time"):
             return known
         passes = all(way == "filter" or getattr(call, "passes_value", False) for way, call in run)
         view = self._views[number] = View()

@@ -109,10 +109,18 @@ impl Watermarks {
         };
         let applies =
             |gap: &Gap| !(has_one_writer && gap.cause == Cause::Behind && is_of_writer(gap));
+        // See `is_gap_of`.
+        let is_of_other = |gap: &Gap| {
+            let mut own = writers.iter().flat_map(|own| own.covering());
+            self.has_own_keys
+                && !source.is_shared
+                && (gap.cause, &gap.scope) == (Cause::Retired, &Scope::Writer)
+                && !own.any(|own| self.gaps.of(own..=own).any(|(_, known)| known == gap))
+        };
         let found = self
             .gaps
             .find(source)
-            .filter(|(_, gap)| which(gap) && applies(gap));
+            .filter(|(_, gap)| which(gap) && applies(gap) && !is_of_other(gap));
         found.map(|(_, gap)| gap.since).min()
     }
 
@@ -382,7 +390,7 @@ impl Watermarks {
         self.tell(all.origin(0), News::GapsEnd(last), out);
     }
 
-    fn set_gap(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {
+    pub(super) fn set_gap(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {
         let mut own = self.gaps.of(writer..=writer).map(|(_, known)| known);
         let known = own
             .find(|it| self.signal.is_on() && it.id == gap.id)
@@ -396,12 +404,21 @@ impl Watermarks {
         }
     }
 
-    fn pass_gap(&self, writer: WriterId, gap: &Gap, out: &mut Out) {
+    pub(super) fn pass_gap(&self, writer: WriterId, gap: &Gap, out: &mut Out) {
         let passed = self.gap_in_results(gap);
         if passed.since <= passed.until || gap.is_filled {
-            self.tell(writer.origin(0), News::Gap(passed), out);
+            self.tell_gap(writer, passed, out);
         }
         self.pass_extension(writer, gap, UNKNOWN, out);
+    }
+
+    fn tell_gap(&self, writer: WriterId, gap: Gap, out: &mut Out) {
+        if self.stage == 0 {
+            return self.tell(writer.origin(0), News::Gap(gap), out);
+        }
+        for own in self.by_own_keys(writer, gap) {
+            self.tell(writer.origin(0), News::Gap(own), out);
+        }
     }
 
     /// Pass an outage on. The results of the items before it count as values from before it.
@@ -472,7 +489,7 @@ impl Watermarks {
         (gap.id, gap.cause) = (mix(gap.id), Cause::Tainted);
         (gap.since, gap.until) = (gap.until.min(TIMES.1), end.min(self.state.extended_until));
         if end > told && (gap.since < gap.until || gap.is_filled) {
-            self.tell(writer.origin(0), News::Gap(gap), out);
+            self.tell_gap(writer, gap, out);
         }
     }
 

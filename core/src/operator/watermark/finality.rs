@@ -4,7 +4,6 @@
 
 use super::{NOTHING, UNKNOWN, Watermarks};
 use crate::gap::{Cause, Gap, Scope};
-use crate::operator::gaps::may_have_keys_of;
 use crate::operator::invalid::FinalTimes;
 use crate::operator::keyed::Key;
 use crate::operator::{Item, Out};
@@ -85,9 +84,7 @@ impl Watermarks {
             return;
         }
         let applies = |key: &Key| {
-            let is_source = |own: &WriterId| {
-                writer.range().contains(own) || may_have_keys_of(gap, writer, *own)
-            };
+            let is_source = |own: &WriterId| self.is_gap_of(gap, writer, *own);
             match gap.scope {
                 Scope::Writer => self.is_shared(key) || self.sources_of(key).iter().any(is_source),
                 _ => gap.scope.has(key),

@@ -15,6 +15,8 @@ use crate::progress::News;
 
 /// Stands for the origin that a key waits for when it is due.
 pub(super) const READY: u64 = u64::MAX;
+/// Stands for the most advanced origin. See `own_keys.rs`.
+pub(super) const NEWEST: u64 = READY - 1;
 /// So many keys with nothing due are remembered, or as many as there are others.
 const RESTING_MIN: usize = 4096;
 
@@ -53,15 +55,17 @@ impl Default for KeyTime {
 }
 
 impl KeyTime {
-    fn add_source(&mut self, writer: WriterId) {
-        if writer.producer != STORE
+    /// Returns whether the writer is new.
+    fn add_source(&mut self, writer: WriterId, most: usize) -> bool {
+        let is_new = writer.producer != STORE
             && writer != WriterId::default()
-            && !self.sources.contains(&writer)
-        {
-            let excess = self.sources.len().saturating_sub(WRITERS_MAX - 1);
+            && !self.sources.contains(&writer);
+        if is_new {
+            let excess = self.sources.len().saturating_sub(most - 1);
             self.sources.drain(..excess);
             self.sources.push(writer);
         }
+        is_new
     }
 
     /// Return its element of `Watermarks::early`.
@@ -100,14 +104,13 @@ impl Watermarks {
         let owing: Vec<u64> = (writers.iter().copied().filter(|own| self.owes(*own))).collect();
         let is_forgotten = is_new && self.signal.has_repairs() && self.may_have_forgotten();
         let floor = is_forgotten.then(|| self.floor_of_forgotten(number));
+        let most = self.writers_max();
         let known = &mut self.keys.touch(key).state;
         known.floor = floor.unwrap_or(known.floor);
         (known.writers).retain(|other| *other < PORTS || origins.get(other).is_some());
         let writer = origins.get(&number).map(|known| known.id.writer());
-        if let Some(writer) = writer {
-            known.add_source(writer);
-        }
-        if known.writers.len() + owing.len() + 2 >= WRITERS_MAX {
+        let new_source = writer.filter(|writer| known.add_source(*writer, most));
+        if known.writers.len() + owing.len() + 2 >= most {
             // A key with so many writers waits for all origins.
             number = port;
         }
@@ -122,6 +125,9 @@ impl Watermarks {
             self.pass_merged(out);
         } else {
             self.pass_origin(number, out);
+        }
+        if let Some(writer) = new_source.filter(|_| self.has_own_keys) {
+            self.repeat_gaps_of(writer, out);
         }
         let unread = (writer.filter(|_| self.clock.waits_for_unread))
             .and_then(|writer| self.unread_of(port as usize, writer.route));
@@ -146,7 +152,8 @@ impl Watermarks {
         if let Some(unread) = unread {
             self.add_writer(key, unread, out);
         }
-        if is_new {
+        // The gaps of a writer that has been silent for long are passed on for its own keys.
+        if is_new && !self.has_own_keys {
             self.trim(RESTING_MIN.max(self.waiting.len()), 2, key, out);
         }
         floor
@@ -157,7 +164,7 @@ impl Watermarks {
         if !self.sources_of(key).contains(&writer)
             && let Some(entry) = self.keys.get_mut(key)
         {
-            entry.state.add_source(writer);
+            entry.state.add_source(writer, WRITERS_MAX);
         }
     }
 
@@ -242,6 +249,7 @@ impl Watermarks {
         }
         let of_input = |port: usize| match slowest[port] {
             Some((_, watermark, number)) => (watermark, number),
+            None if self.follows_newest(writers) => (self.state.inputs[port].newest, NEWEST),
             // In a join, an origin that has only been announced may still write the key, however far the others are.
             None => (self.slowest[port].first().copied())
                 .filter(|(_, number)| self.clock.ports > 1 && self.watermark_of(*number) == UNKNOWN)
@@ -337,7 +345,7 @@ impl Watermarks {
     }
 
     /// Let a key wait for the slowest of its writers.
-    fn place(&mut self, key: &Key, due: i64) {
+    pub(super) fn place(&mut self, key: &Key, due: i64) {
         let Some(entry) = self.keys.get(key) else {
             return;
         };
@@ -348,6 +356,8 @@ impl Watermarks {
         }
         if watermark >= due {
             (origin, self.has_ready) = (READY, true);
+        } else if origin == NEWEST {
+            self.followers_due = self.followers_due.min(due);
         } else if let Some(known) = self.origins.get_mut(&origin) {
             known.due = known.due.min(due);
         }

@@ -58,6 +58,9 @@ pub(super) struct OriginTime {
     pub(super) root: Tag,
     /// The key that it is named after, if there is one.
     pub(super) key: Key,
+    /// A Bloom filter of the shared keys that it has written in this run. Only messages depend on it.
+    #[serde(skip)]
+    pub(super) written: u64,
 }
 
 impl OriginTime {
@@ -102,6 +105,8 @@ pub struct Waiting {
     pub has_published: bool,
     /// If a maximum age would end the wait: the age that its events have had, ns.
     pub age: Option<i64>,
+    /// Whether it holds back shared keys that it has never written.
+    pub holds_others: bool,
 }
 
 impl Watermarks {
@@ -178,6 +183,7 @@ impl Watermarks {
             is_derived: false,
             root: id.producer,
             key: None,
+            written: 0,
         };
         if may_end(id.writer(), out) {
             self.check_at(known.advanced_at.saturating_add(WAIT_MAX));
@@ -347,6 +353,7 @@ impl Watermarks {
         if due <= watermark {
             self.wake(number, watermark);
         }
+        self.wake_followers(watermark);
         if self.lead.is_some() && told.is_some() && watermark >= self.next_told(told) {
             self.untold.push(number);
         }
@@ -488,6 +495,9 @@ impl Watermarks {
             self.wake(*number, NOTHING);
         }
         (0..self.clock.ports).for_each(|port| self.refresh(port));
+        if self.is_free() {
+            self.wake_followers(NOTHING);
+        }
     }
 
     /// End the newer half of the origins of the producer that has the most.
@@ -586,6 +596,8 @@ impl Watermarks {
                 since: known.advanced_at,
                 has_published: !known.is_declared(),
                 age: known.age.filter(|_| is_idle),
+                holds_others: !known.is_merged()
+                    && self.holds_keys_of_others(known.watermark, known.written),
             }
         };
         found.into_iter().map(named).collect()

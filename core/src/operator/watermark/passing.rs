@@ -9,11 +9,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::declared::{self, DECLARED};
+use super::keys::NEWEST;
 use super::{Arrival, Beat, NOTHING, PORTS, UNKNOWN, WAIT_MAX, Watermarks};
 use crate::event::Tag;
 use crate::operator::keyed::Key;
 use crate::operator::{Item, Lead, Out};
-use crate::origin::{DERIVED, EXPLICIT, Origin, OriginId, STAND_IN, SUCCESSOR, WriterId};
+use crate::origin::{
+    DERIVED, EXPLICIT, Origin, OriginId, SHARED, STAND_IN, SUCCESSOR, WRITERS_MAX, WriterId,
+};
 use crate::progress::{MERGED_ROOT, MaxAge, News, Progress};
 
 /// The name of the merged origin before a stage has changed it.
@@ -62,6 +65,7 @@ impl Watermarks {
     /// See `Operator::lead`.
     pub(in crate::operator) fn lead(&mut self, lead: Lead) {
         (self.stage, self.lead, self.signal) = (lead.stage, lead.beat, lead.signal);
+        self.has_own_keys = lead.has_own_keys;
     }
 
     /// Pass progress on with this beat, while the items keep their origins.
@@ -98,7 +102,7 @@ impl Watermarks {
     pub(in crate::operator) fn result_origin(
         &mut self,
         key: &Key,
-        implies: i64,
+        mut implies: i64,
         out: &mut Out,
     ) -> Origin {
         let mut entry = self.keys.get(key).map(|entry| &entry.state);
@@ -109,7 +113,11 @@ impl Watermarks {
         }
         let is_adopted = self.adopted.as_ref() == Some(key);
         let entry = entry.filter(|_| !is_adopted);
-        let writers = entry.map_or(&[][..], |known| &known.writers);
+        let mut writers = entry.map_or(&[][..], |known| &known.writers);
+        if writers.len() > WRITERS_MAX {
+            // An event cannot name so many.
+            (writers, implies) = (&[0], NOTHING);
+        }
         if let Some(origin) = entry.and_then(|known| known.output.as_ref())
             && implies == NOTHING
             && origin.published == 0
@@ -119,6 +127,10 @@ impl Watermarks {
             return origin.clone();
         }
         let (watermark, slowest) = self.slowest_of(writers);
+        if slowest == NEWEST {
+            implies = NOTHING;
+            self.tell(self.merged_id(), News::Writes(key.clone(), News::LEFT), out);
+        }
         let slowest = if writers.contains(&slowest) {
             slowest
         } else {
@@ -396,9 +408,15 @@ impl Watermarks {
             return;
         };
         self.pass_origin(own, out);
+        if self.has_own_keys && !item.origin.has(SHARED | STAND_IN) {
+            self.add_writer(&item.key, own, out);
+        }
         for id in item.origin.ids().skip(1) {
             let number = self.number_of(0, id, item.origin.epoch, out);
             self.pass_origin(number, out);
+            if self.has_own_keys {
+                self.add_writer(&item.key, number, out);
+            }
         }
         if self.origins.len() > 1 {
             self.pass_merged(out);

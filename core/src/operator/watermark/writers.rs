@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::origins::{DAY, OriginTime, WAIT_MAX, may_end, minute_of};
+use super::own_keys::ALL_ROUTES;
 use super::{NOTHING, UNKNOWN, Watermarks};
 use crate::event::Tag;
 use crate::gap::{Cause, OPEN};
@@ -294,6 +295,7 @@ impl Watermarks {
         }
         let Some(since) = since else {
             self.remove_writer(writer);
+            self.follow_unread(writer.0, None, out);
             if !self.holds.is_empty() && !self.awaits_unread() {
                 self.check_at(self.now);
             }
@@ -304,10 +306,12 @@ impl Watermarks {
         if !self.clock.has_own_time() {
             self.reach(number, since.min(out.arrival()), false, out);
         }
+        self.follow_unread(writer.0, Some(self.watermark_of(number)), out);
     }
 
     /// Return the origin that stands for the unread events of a route, if each of its keys has to wait for them.
     pub(super) fn unread_of(&self, port: usize, route: Tag) -> Option<u64> {
+        let route = if self.has_own_keys { ALL_ROUTES } else { route };
         let id = OriginId::remote(route, STORE, 1);
         self.numbers.get(&(port, id)).copied()
     }
@@ -455,12 +459,15 @@ impl Watermarks {
                     }
                     continue;
                 }
+                let idle_at = (self.holds_back_from(known)).saturating_add(known.idle_max(wait));
                 match Self::stale_at(known, wait) {
                     at if at > now => next = next.min(at),
+                    // It has had nothing more to send, so it ends without a gap.
+                    at if idle_at <= at && !is_pending => next = next.min(now.saturating_add(DAY)),
                     _ if self.is_far_behind(known) => stale.push(number),
                     _ => next = next.min(now.saturating_add(DAY)),
                 }
-                match (self.holds_back_from(known)).saturating_add(known.idle_max(wait)) {
+                match idle_at {
                     at if at > now => next = next.min(at),
                     _ if keeps_held && self.held_at(number) != NOTHING => {
                         next = next.min(now.saturating_add(DAY));

@@ -15,6 +15,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import structs
 
+from meshfold_mesh.base.producer_keys import PRODUCER_PREFIX, ProducerKey, producer_of
 from meshfold_mesh.consumers.ranges import ALL_KEYS, Keys, Range
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.protocol.gaps import DENIED, ROWS_MAX, GapRow, TaskGaps
@@ -27,6 +28,10 @@ RECORDS_MAX: Final = ROWS_MAX
 #: What precedes a start is no fault, and a tainted result has another gap as its cause.
 _UNREPORTED: Final = ("before_start", "tainted")
 _KEPT: Final = "kept"
+#: Results have stopped waiting for the producer of these gaps.
+_SILENT: Final = ("offline", "behind", "retired")
+#: Ends the name of such a record, or of a loss, if its gap has a key. It is then from a report in the store.
+_OF_KEY: Final = b" of a key"
 #: A stage finds these gaps when it gets the events, too late for their results.
 LATE: Final = ("late", "late_version")
 
@@ -77,6 +82,17 @@ class _Record(msgspec.Struct, array_like=True):
     def is_late(self) -> bool:
         """Whether the task has read its events, but too late for their results."""
         return self.state == "filled" and self.cause in LATE
+
+    @property
+    def missing(self) -> Range:
+        """The input that it is about."""
+        keys = Keys("device", self.device) if self.device and not self.is_of_node else ALL_KEYS
+        return Range(keys, self.since_ns, self.until_ns)
+
+    def silent_producer(self, name: bytes) -> bytes | None:
+        """Return the producer that results have stopped waiting for, unless it is merged with others."""
+        is_known = self.cause in _SILENT and not name.startswith(self.cause.encode())
+        return producer_of(ProducerKey(name)) if is_known and len(name) > PRODUCER_PREFIX else None
 
     def include(self, other: _Record) -> None:
         """Extend it to another record of the same cause and state."""
@@ -153,8 +169,8 @@ class GapRecords(msgspec.Struct, array_like=True):
         :param place: its route and its device
         :param is_of_node: whether that is the name of a node instead
         """
-        name += gap.id.to_bytes(8)
-        known = self.records.pop(name, None)
+        known = self.records.pop(self._name(name, gap.id), None)
+        name += gap.id.to_bytes(8) + _OF_KEY * (gap.scope == "key" and gap.cause in (*_SILENT, "lost"))
         if gap.cause in _UNREPORTED or (gap.is_filled and known is None):
             return
         until_ns = END_OF_TIME_NS if gap.until_ns is None else max(0, gap.until_ns)
@@ -182,12 +198,16 @@ class GapRecords(msgspec.Struct, array_like=True):
         self.records[name] = record
         self._merge()
 
+    def _name(self, name: bytes, gap_id: int) -> bytes:
+        name += gap_id.to_bytes(8)
+        return name + _OF_KEY if name + _OF_KEY in self.records else name
+
     def state_of(self, name: bytes, gap: Gap) -> str | None:
         """Return the state of the record of a gap, or else of one with its cause and its end."""
         same = (
             own for own in self.records.values() if (own.cause, own.until_ns) == (gap.cause, gap.until_ns)
         )
-        known = self.records.get(name + gap.id.to_bytes(8)) or next(same, None)
+        known = self.records.get(self._name(name, gap.id)) or next(same, None)
         return None if known is None else known.state
 
     def _stored_ns(self, late: _Record) -> int:
@@ -198,7 +218,7 @@ class GapRecords(msgspec.Struct, array_like=True):
 
     def remove(self, name: bytes, gap_id: int, *, seen_since_ns: int) -> None:
         """Forget a gap that affects no result, unless it was last seen before a time."""
-        name += gap_id.to_bytes(8)
+        name = self._name(name, gap_id)
         if name in self.records and self.records[name].seen_ns >= seen_since_ns:
             del self.records[name]
 
@@ -341,18 +361,17 @@ class GapRecords(msgspec.Struct, array_like=True):
 
     def has(self, name: bytes, gap_id: int) -> bool:
         """Return whether a gap has a record of its own."""
-        return name + gap_id.to_bytes(8) in self.records
+        return self._name(name, gap_id) in self.records
 
-    def doubtful(self) -> list[Range]:
-        """Return the input that is missing, although the store may show no gap for it."""
+    def doubtful(self) -> list[tuple[Range, bytes | None]]:
+        """Return the input that is missing, although the store may show no gap for it.
+
+        Each range comes with its producer, if it has only the keys of that one.
+        """
         return [
-            Range(
-                Keys("device", own.device) if own.device and not own.is_of_node else ALL_KEYS,
-                own.since_ns,
-                own.until_ns,
-            )
-            for own in self.records.values()
-            if is_unstored(own.cause, own.since_ns) and own.state != "filled"
+            (own.missing, own.silent_producer(name))
+            for name, own in self.records.items()
+            if not name.endswith(_OF_KEY) and is_unstored(own.cause, own.since_ns) and own.state != "filled"
         ]
 
     def accept(self, is_selected: Callable[[str], bool]) -> bool:

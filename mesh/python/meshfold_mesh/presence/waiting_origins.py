@@ -22,6 +22,7 @@ from meshfold_mesh.protocol.waiting import (
     ORIGINS_SHOWN_MAX,
     SINCE_MS_MAX,
     DeclaredOrigin,
+    UnrelatedOrigin,
     WaitingOrigin,
     waiting_problem,
 )
@@ -49,6 +50,8 @@ class _Origin(NamedTuple):
     since_ns: int
     has_published: bool
     age_ns: int | None
+    #: whether it holds back keys that it has never written
+    holds_others: bool
 
 
 class WaitingOrigins:
@@ -92,7 +95,7 @@ class WaitingOrigins:
             await all_of(map(self._look_up, unknown))
         shown = (origin for origin in slowest if not self._is_omitted(origin, except_of))
         return [
-            (WaitingOrigin if has_published else DeclaredOrigin)(
+            (DeclaredOrigin if not has_published else UnrelatedOrigin if holds_others else WaitingOrigin)(
                 self._name_of(producer) or producer.hex(),
                 route,
                 key and key[:KEY_CHARS_MAX],
@@ -100,7 +103,7 @@ class WaitingOrigins:
                 None if age_ns is None else max(0, min(age_ns // 10**6, SINCE_MS_MAX)),
                 None if root == producer else self._name_of(root) or root.hex(),
             )
-            for route, producer, root, key, since_ns, has_published, age_ns in shown
+            for route, producer, root, key, since_ns, has_published, age_ns, holds_others in shown
         ]
 
     async def problems(self, graphs: Iterable[Graph]) -> list[Problem]:

@@ -19,6 +19,7 @@ __all__ = (
     "WAITING",
     "WAITING_UPSTREAM",
     "DeclaredOrigin",
+    "UnrelatedOrigin",
     "WaitingOrigin",
     "waiting_problem",
 )
@@ -77,6 +78,10 @@ class DeclaredOrigin(WaitingOrigin, frozen=True):
         return f"the first event of {super().text}"
 
 
+class UnrelatedOrigin(WaitingOrigin, frozen=True):
+    """One that holds back keys which it has never written. Other nodes receive it as a `WaitingOrigin`."""
+
+
 def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOrigin]) -> Problem:
     """Return the warning about some origins. Its advice is for the first one.
 
@@ -89,7 +94,13 @@ def waiting_problem(node: str, consumer: str | None, origins: Sequence[WaitingOr
     text += f", and for {', '.join(others)}" if others else ""
     text += " and others" if len(origins) > ORIGINS_NAMED_MAX else ""
     what = WAITING_UPSTREAM if all(origin.reported_cause for origin in origins) else WAITING
-    return Problem(ProblemKind.NODE, node, f"{consumer or ''} {what}", text, _advice(origins), "warning")
+    advice = _advice(origins)
+    if any(isinstance(origin, UnrelatedOrigin) for origin in origins):
+        advice += (
+            ". Keys that it has never written wait for it, too. To let each key wait only for its own"
+            ' devices, give `key_by` the option waits_for="writers"'
+        )
+    return Problem(ProblemKind.NODE, node, f"{consumer or ''} {what}", text, advice, "warning")
 
 
 def _advice(origins: Sequence[WaitingOrigin]) -> str:

@@ -22,7 +22,7 @@ __all__ = ("InputPath", "Key", "KeyFunction", "Lookup", "input_paths")
 #: A device and a key.
 Key = tuple[str | None, str | None]
 
-_KEYED_BY: Final = ("key", "key_per_device")
+_KEYED_BY: Final = ("key", "key_per_device", "key_of_writers")
 _KEY_OF_EVENT: Final = expressions.struct(device=expressions.device, key=expressions.key)
 
 
@@ -47,7 +47,7 @@ class KeyFunction(NamedTuple):
             )
         if kind == "lookup_join" or _is_window(kind, config):
             return self._replace(knows_value=False)
-        if kind not in ("filter", "key", "map"):
+        if kind not in ("filter", "key", "map") or "expr" not in config:
             return self
         form = json.dumps(config)
         reads_value = '"value":' in form or '"field":' in form

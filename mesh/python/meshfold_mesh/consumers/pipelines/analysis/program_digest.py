@@ -18,7 +18,7 @@ __all__ = ("key_digests", "program_digest")
 
 #: The functions of an actor that are none of its stages.
 _HOOKS: Final = ("failed", "state", "wake", "tick")
-_KEYS: Final = ("key", "key_per_device")
+_KEYS: Final = ("key", "key_per_device", "key_of_writers")
 
 
 def _stages(installed: Installed) -> list[object]:

@@ -20,6 +20,7 @@ from meshfold_core.model.clocks import ManualClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.pipelines.corrections.key_writers import inherit_writers
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.consumers.ranges import FIRST_NS, Range, key_text
@@ -105,6 +106,7 @@ class BatchRun:
         observers = [edge.id for edge in graph.flow.edges() if edge.kind == "observer"]
         for number in (*unused, *observers):
             detach(graph, number)
+        inherit_writers(reach, live)
         graph.observe(reach.output, self._keep)
         return reach
 

@@ -72,6 +72,7 @@ class Reach:
     def __init__(
         self, graph: Graph, inputs: Sequence[Route[Any]], output: Route[Any], *, has_side_effects: bool
     ) -> None:
+        self.graph: Final = graph
         self.inputs: Final = tuple(inputs)
         self.output: Final = output
         self.has_side_effects: Final = has_side_effects
@@ -125,6 +126,17 @@ class Reach:
     def input_keys(self, input: Route[Any], keys: Keys) -> Keys | None:
         """Return the keys of an input that keys of the output can depend on. None as for `keys_of`."""
         return _union([own for source in self.sources if (own := _keys_before(source, input, keys))])
+
+    def first_regrouping(self, input: Route[Any]) -> Step | None:
+        """Return the first stage that gives an input other keys, if that has one way to the output."""
+        path: list[Step] = []
+        sources = self.sources
+        while len(sources := [own for own in sources if _keys_behind(own, input, _PROBE)]) == 1:
+            if not isinstance(step := sources[0], Step):
+                return next((own for own in reversed(path) if not _has_same_keys(own)), None)
+            path.append(step)
+            sources = [own for _, own in step.streams()]
+        return None
 
     def held_span(self, since_ns: int, until_ns: int) -> tuple[int, int]:
         """Widen some times by how long the stages behind unbounded state hold an item before its result."""
@@ -240,9 +252,12 @@ def _keeps_keys(source: Source, keys: Keys) -> bool:
     )
 
 
+def _has_same_keys(step: Step) -> bool:
+    return all(step.stage.keys_before(port, _PROBE) == _PROBE for port, _ in step.streams())
+
+
 def _has_input_keys(step: Step) -> bool:
-    is_same = all(step.stage.keys_before(port, _PROBE) == _PROBE for port, _ in step.streams())
-    return is_same and (step.stage.looks_up_own_key or not step.tables)
+    return _has_same_keys(step) and (step.stage.looks_up_own_key or not step.tables)
 
 
 def _unsorted_inputs(source: Source) -> Iterator[Route[Any]]:

@@ -19,6 +19,7 @@ from meshfold_mesh.consumers.pipelines.corrections.difference import (
     updates_between,
     with_earlier_versions,
 )
+from meshfold_mesh.consumers.pipelines.corrections.key_writers import gaps_of_producer
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.recompute import (
     Recomputed,
@@ -180,8 +181,9 @@ class RepairOutcome:
 class _Inputs:
     """Reads for `recompute`, and notes what it has seen."""
 
-    def __init__(self, store: Store, tables: Collection[Route[Any]]) -> None:
+    def __init__(self, store: Store, reach: Reach, tables: Collection[Route[Any]]) -> None:
         self._store = store
+        self._reach = reach
         self._tables = tables
         self.events = 0
         self.has_losses = self.is_open = False
@@ -201,7 +203,12 @@ class _Inputs:
         # An expired version of a table matters only if there is no later one.
         expired = () if route in self._tables else stored.expired
         self.writers.update((route, producer) for producer, _ in stored.writer_gaps)
-        related = (gap for producer, gap in stored.writer_gaps if (route, producer) not in self.unrelated)
+        related = (
+            own
+            for producer, gap in stored.writer_gaps
+            if (route, producer) not in self.unrelated
+            for own in gaps_of_producer(self._reach, route, producer, gap)
+        )
         return StoredInput(stored.events, [*stored.gaps, *related, *stored.losses, *expired])
 
 
@@ -225,7 +232,7 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     def is_due(event: Event[Any]) -> bool:
         return event.time <= plan.final.of(key_text(event)) and is_invalid(event)
 
-    inputs = _Inputs(store, plan.wiring.table_inputs)
+    inputs = _Inputs(store, plan.reach, plan.wiring.table_inputs)
     recomputed = await _recompute(plan, store, inputs)
     stored = await store.read_results(plan.output, recomputed.covered)
     outcome = RepairOutcome(

@@ -32,6 +32,7 @@ from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
     InvalidRanges,
     State,
 )
+from meshfold_mesh.consumers.pipelines.corrections.key_writers import affected_by_missing
 from meshfold_mesh.consumers.pipelines.corrections.past import Past
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.repair import FinalTimes, RepairOutcome, RepairPlan
@@ -346,10 +347,10 @@ class Repairs:
             self.past.closed_ns if after_ns is None else max(self.past.closed_ns, self._now_ns() - after_ns)
         )
 
-    def begin(self, doubtful: Iterable[Range]) -> RepairPlan | None:
+    def begin(self, doubtful: Iterable[tuple[Range, bytes | None]]) -> RepairPlan | None:
         """Return the next repair, if one is due. Call it when a checkpoint has all results so far.
 
-        :param doubtful: see `RepairPlan`, with the keys and the times of the input
+        :param doubtful: see `RepairPlan`, with the keys and the times of the input, and its producer
         """
         now_ns = self._now_ns()
         while taken := self.invalid.take(now_ns, lambda address: self._spans_ns.get(address, SPAN_NS_MIN)):
@@ -388,10 +389,10 @@ class Repairs:
                 self.past.kept_ns,
                 is_marking,
                 [
-                    reach.affected(own._replace(keys=keys))
-                    for own in doubtful
+                    own
+                    for missing, producer in doubtful
                     for input_route in self._wiring.inputs
-                    if (keys := reach.keys_of(input_route, own.keys)) is not None
+                    for own in affected_by_missing(reach, input_route, missing, producer)
                 ],
                 all(own.is_loss for own in taken),
                 is_erasure,

@@ -275,7 +275,7 @@ class Rewinder:
         passed = self._passed
         addresses = {parse_address(address).tag: address for address in passed.first_keys}
         origins = waiting_origins(self._state.graph, END_OF_TIME_NS)
-        waiting = {(tag, producer) for tag, producer, *_, has_published, _ in origins if has_published}
+        waiting = {(tag, producer) for tag, producer, *_, has_published, _, _ in origins if has_published}
         return [
             (addresses[tag], producer)
             for tag, producer in sorted(waiting)
