@@ -223,3 +223,22 @@ def test_a_successor_reads_no_further_back_than_its_predecessor():
             await centre.history(other)
 
     simulate(scenario, rules=rules + nodes)
+
+
+def test_a_window_that_only_a_progress_report_has_closed_is_no_doubtful_repeat():
+    async def centre(node, stop):
+        node.pipe(KWH).tumbling_window("2s", aggregate=mf.sum_()).into(MINUTES, name="minutes")
+        node.pipe(MINUTES).tumbling_window("4s", aggregate=mf.sum_()).into(RUNNING, name="rollup")
+
+    async def scenario(mesh):
+        meter, _ = await mesh.start("meter", centre)
+        await meter.publish(KWH, 1, until="processed")
+        await mesh.advance(8)
+        assert (await meter.history(RUNNING)).values == [1]
+        await mesh.stop("centre")
+        await mesh.replace("centre")
+        await mesh.advance(4)
+        sums = await meter.history(RUNNING)
+        assert (sums.values, sums.gaps) == ([1], ())
+
+    simulate(scenario)

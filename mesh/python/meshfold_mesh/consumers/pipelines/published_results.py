@@ -96,12 +96,19 @@ class PublishedResults:
             return corrections
         return self._filter.apply(corrections, [set() for _ in corrections])
 
+    def _repeats_of_earlier_runs(self, output: OutputBatch) -> set[int]:
+        rewind = self._rewind
+        is_withheld = rewind is not None and rewind.is_silent and output.address not in rewind.continued
+        if self.repeats is None or is_withheld:
+            return set()
+        return self.repeats.repeats_in(output, self._commands.gaps)
+
     def select(self, outputs: list[OutputBatch], graph: Graph, now_ns: int) -> list[OutputBatch]:
         """Return the results to publish, with their taints."""
         continued = self._continued_by_key
         repeats = [
             self.closed.repeats_in(output, continued.get(output.address, ALL_TIMES)).union(
-                () if self.repeats is None else self.repeats.repeats_in(output, self._commands.gaps)
+                self._repeats_of_earlier_runs(output)
             )
             for output in outputs
         ]
