@@ -258,7 +258,9 @@ impl KeyWriters {
             return Vec::new();
         }
         (known.present()).for_each(|place| count(&mut self.counts, place, true));
-        (before.iter()).for_each(|place| count(&mut self.counts, place.clone(), false));
+        for place in &before {
+            count(&mut self.counts, place.clone(), false);
+        }
         before.retain(|place| known.stays.is_some() && !self.counts.contains_key(place));
         before
     }

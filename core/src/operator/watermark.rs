@@ -158,6 +158,7 @@ pub(super) enum Results {
 }
 
 /// The watermarks of a stage.
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct Watermarks {
     pub(super) clock: Clock,
     pub(super) state: State,

@@ -149,7 +149,8 @@ impl<S: Shape> Windowed<S> {
             None => (time, slice.time.saturating_add(self.shape.gap())),
         };
         let (mut summary, opened) = (None, NOTHING);
-        slice.add_to(&mut summary, &self.content, true);
+        // The total so far of an earlier window is in the future, too, and its final result is still to come.
+        slice.add_to(&mut summary, &self.content, false);
         self.remove_slice((number, time));
         let pane = Pane { start, end, opened };
         if let Some(mut item) = self.result(key, pane, (summary, &Before::default()), NOTHING, out)
