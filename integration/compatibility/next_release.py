@@ -27,7 +27,6 @@ _WRITERS = (
     ("consumers.checkpoints.disk", "CHANGELOG_RECORD", "self._me"),
     ("consumers.failover.changelog", "CHANGELOG_RECORD", "self._log._me"),
     ("consumers.failover.local_copy", "CHANGELOG_RECORD", "self._me"),
-    ("voter.store.consumers.consumer_records", "TASK_RECORD", "self._request_work._me"),
 )
 
 
@@ -55,8 +54,8 @@ class _Patch:
             call = rf'(Codec\("{name}", {kind}[^)]*?)(?:, since=\d+)?\)'
             self.edit(module, call, rf"Versioned\1, since={LEVEL}, earlier={earlier})")
         else:
-            self.edit(module, rf'Codec\(\s+"{name}"', r"Versioned\g<0>")
-            self.edit(module, r"since=\d+,(\s+earlier=\[.*)\],", rf"since={LEVEL},\1, *{earlier}],")
+            call = rf'(?:Versioned)?(Codec\(\s+"{name}",[^()]*?)since=\d+,(\s+earlier=\[.*)\],'
+            self.edit(module, call, rf"Versioned\1since={LEVEL},\2, *{earlier}],")
 
 
 def changed_modules() -> dict[str, str]:
@@ -67,10 +66,8 @@ def changed_modules() -> dict[str, str]:
         patch.add_field(name, f"meshfold_mesh.{module}", kind)
     for module, codec, node in _WRITERS:
         patch.edit(f"meshfold_mesh.{module}", rf"{codec}\.encode\(\w+", rf"\g<0>, {node}.format_level")
-    for module in ("consumers.checkpoints.disk", "rpc.request_work"):
-        patch.edit(
-            f"meshfold_mesh.{module}", r"def __init__\(self, me: .*\n", r"\g<0>        self._me = me\n"
-        )
+    disk = "meshfold_mesh.consumers.checkpoints.disk"
+    patch.edit(disk, r"def __init__\(self, me: .*\n", r"\g<0>        self._me = me\n")
     return patch.modules
 
 

@@ -4,7 +4,6 @@ from typing import Any
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.supersessions import NEVER, STATE_ID_BYTES, Supersession, Supersessions
 
@@ -50,14 +49,10 @@ class KnownSupersessions:
         record = supersession_of(batch, self._records)
         return record is not None and record.recomputed_ns < NEVER
 
-    def covers(self, block: Block) -> bool:
-        """Return whether a block has only superseded events, and no gaps."""
-        states = self._records.get(block.route.address)
-        summary = block.summary
-        if not (states and summary.events) or summary.gaps_ns is not None:
-            return False
-        names = (own.producer(block.writer) + own.incarnation[:STATE_ID_BYTES] for own in summary.events)
-        return all(name in states and states[name].superseded_ns <= summary.min_ns for name in names)
+    def superseded_ns_of_run(self, address: str, producer: bytes, incarnation: bytes) -> int:
+        """Like `superseded_ns`, for the events of an incarnation."""
+        record = self._records.get(address, {}).get(producer + incarnation[:STATE_ID_BYTES])
+        return NEVER if record is None else record.superseded_ns
 
     def superseded_ns(self, batch: Batch) -> int:
         """Return the event time from which on the events of a batch are superseded, or `NEVER`."""

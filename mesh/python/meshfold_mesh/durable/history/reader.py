@@ -27,6 +27,7 @@ from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.ranges import END
 from meshfold_mesh.durable.reading.broker_batches import ASK_S
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
+from meshfold_mesh.protocol.supersessions import NEVER
 from meshfold_native import filter_batch
 
 __all__ = ("HistoryReader", "TakeEvents")
@@ -114,7 +115,22 @@ class HistoryReader:
         if self._scanner.route.addr.site is not None:
             # The superseded results of a mirror show whether their successors have arrived.
             return blocks
-        return list(filterfalse(self._scanner.log.supersessions.covers, blocks))
+        return list(filterfalse(self._is_superseded, blocks))
+
+    def _is_superseded(self, block: Block) -> bool:
+        """Return whether a block has only superseded events, and no gaps."""
+        summary = block.summary
+        superseded_ns = self._scanner.log.supersessions.superseded_ns_of_run
+        return (
+            bool(summary.events)
+            and summary.min_ns < NEVER
+            and summary.gaps_ns is None
+            and all(
+                superseded_ns(block.route.address, own.producer(block.writer), own.incarnation)
+                <= summary.min_ns
+                for own in summary.events
+            )
+        )
 
     async def _collect_corrections(self, index: RouteIndex) -> None:
         scanner = self._scanner

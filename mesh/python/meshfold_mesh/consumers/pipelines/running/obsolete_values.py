@@ -65,7 +65,7 @@ async def _withdraw(context: RunContext, route: Route[Any], value: Event[Any]) -
         place |= {"_window_start": value.window_start, "_result": (value.result_id, False)}
     if value.producer != graph.producer:
         # Another node has run the task, and only the producer of an event may withdraw it.
-        mark = {"_reading": value.reading_digest}
+        mark: dict[str, Any] = {"_reading": value.reading_digest}
         value = await graph.apublish(route, value.value, taints=["STATE_RECOMPUTED"], **place, **mark)
     version = stamp_ns(context.me.clock.stamp())
     publish_version(graph, route, WITHDRAWN, place | {"_replaces": (value.id, version)})

@@ -284,7 +284,10 @@ class TaskRecord(_TaskRecordOfLevel3, frozen=True):
 
 
 TASK_RECORD: Final = VersionedCodec(
-    "control.task", TaskRecord, since=5, earlier=[EarlierShape(FIRST_LEVEL, _TaskRecordOfLevel3)]
+    "control.task",
+    TaskRecord,
+    since=5,
+    earlier=[EarlierShape(FIRST_LEVEL, _TaskRecordOfLevel3)],
 )
 
 
