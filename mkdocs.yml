@@ -60,6 +60,7 @@ nav:
       - guide/trace-a-problem.md
   - More tasks:
       - guide/thirty-sites.md
+      - guide/billing.md
       - Process events:
           - guide/consuming.md
           - guide/pipelines.md

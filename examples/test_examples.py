@@ -53,7 +53,7 @@ LANGUAGES = {"languages/go", "languages/typescript"}
 EXAMPLES = sorted(path.parent.relative_to(HERE).as_posix() for path in HERE.glob("*/*/output.txt"))
 FILES = [path for path in HERE.glob("*/*/*") if path.is_file() and path.suffix != ".pyc"]
 #: They start many programs, and have tests of their own.
-DEPLOYMENTS = {"applications/plant", "applications/fleet"}
+DEPLOYMENTS = {"applications/plant", "applications/fleet", "applications/metering"}
 
 
 @pytest.fixture
