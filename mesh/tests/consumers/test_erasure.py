@@ -68,7 +68,7 @@ class Utility:
 
     async def erase(self, options: str = "--device m2", route: str = "'{meter}/power/kwh'") -> str:
         done = await self.mesh.command(f"route erase {route} {options} --yes")
-        await self.mesh.advance(30)
+        await self.mesh.advance(15)
         return done.out
 
     async def bills(self) -> dict[tuple[str, int], object]:
@@ -118,7 +118,7 @@ async def test_an_erased_meter_leaves_no_value_in_any_query_sink_or_site(simulat
     await utility.m2.replace(KWH.of("m2"), first.id, SECRET + 1)
     await utility.m2.withdraw(KWH.of("m2"), second.id)
     await utility.m1.replace(KWH.of("m1"), (await billing.history(KWH, device="m1"))[0].id, 6)
-    await mesh.advance(60)
+    await mesh.advance(30)
     assert sorted((await office.history(TOTALS)).values) == [SECRET + 12, 2 * SECRET + 10]
     local = await versions(billing, KWH, HOURS, BILLS)
     remote = secrets(await versions(office, BILLS.at_site(mesh.name), TOTALS))
@@ -135,7 +135,7 @@ async def test_an_erased_meter_leaves_no_value_in_any_query_sink_or_site(simulat
         assert text in preview.err
     assert f"m2/power/kwh until {time_text(time.time_ns() + 90 * DAY)[:10]}" in preview.err
     assert "erased 6 readings" in await utility.erase()
-    await mesh.advance(60)
+    await mesh.advance(30)
 
     assert await utility.bills() == {("ann", 0): 11, ("ann", 1): 10}
     assert sorted(event.value for event in table.events) == [10, 11]
