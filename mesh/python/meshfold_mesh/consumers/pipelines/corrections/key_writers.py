@@ -55,7 +55,8 @@ def gaps_of_producer(reach: Reach, route: Route[Any], producer: bytes, gap: Gap)
     """Return a gap of a producer as those of the keys that it has written, if the live graph knows them."""
     step = reach.first_regrouping(route)
     missing = Range.of_gap(gap)
-    pairs = step and _pairs(reach, step, missing.keys, producer, (missing.since_ns, missing.until_ns))
+    times = missing.since_ns, missing.until_ns
+    pairs = None if step is None else _pairs(reach, step, missing.keys, producer, times)
     if pairs is None:
         return [gap]
     formers = dict.fromkeys(former for former, _ in pairs)
