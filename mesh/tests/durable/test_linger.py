@@ -3,6 +3,7 @@ for a moment on a busy route, and for the `linger` of a route.
 """
 
 import asyncio
+import time
 
 import pytest
 
@@ -38,7 +39,7 @@ async def test_a_route_with_a_linger_is_stored_in_few_entries_beside_a_prompt_on
     assert values(events) == list(range(27))
 
 
-@pytest.mark.parametrize(("pause_s", "entries_max"), [(0.005, 30), (0.1, 200)])
+@pytest.mark.parametrize(("pause_s", "entries_max"), [(0.005, 9), (0.1, 85), (0.3, 200)])
 async def test_only_a_busy_route_lingers(
     simulated_mesh: SimulatedMesh, pause_s: float, entries_max: int
 ) -> None:
@@ -50,6 +51,55 @@ async def test_only_a_busy_route_lingers(
         await asyncio.sleep(pause_s)
     await shared.reached("broker", WAIT_S)
     assert entries_max // 2 < shared.counters["entries"] - declared <= entries_max
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+async def test_an_event_of_a_busy_route_waits_for_a_quarter_of_a_second_at_most(
+    simulated_mesh: SimulatedMesh, is_awaited: bool
+) -> None:
+    tank, office = await simulated_mesh.start("tank", "office")
+    shared = await tank.bridge.share(LEVEL).ready(WAIT_S)
+    await tank.publish(LEVEL, -1, until="broker")
+    delays_s: list[float] = []
+
+    @office.on(LEVEL)
+    async def measure(sent_ns: int) -> None:
+        if sent_ns > 0:
+            delays_s.append((time.time_ns() - sent_ns) / 1e9)
+
+    await simulated_mesh.advance(5)
+    before = shared.counters["entries"]
+    for _ in range(50):
+        reply = tank.publish(LEVEL, time.time_ns())
+        if is_awaited:
+            await asyncio.wait_for(reply, 0.02)
+        await asyncio.sleep(0.1)
+    await until(lambda: len(delays_s) == 50)
+    assert delays_s[0] < 0.02 and max(delays_s) < 0.27
+    assert shared.counters["entries"] - before <= 25
+
+
+async def test_the_results_of_a_live_pipeline_are_sent_sooner(simulated_mesh: SimulatedMesh) -> None:
+    tank = await simulated_mesh.start("tank")
+    raw = route("tank/water/raw", int)
+    tank.pipe(raw).map(abs).into(LEVEL)
+    shared = await tank.bridge.share(LEVEL).ready(WAIT_S)
+    await simulated_mesh.advance(5)
+    for number in range(20):
+        await tank.publish(raw, number)
+        await asyncio.sleep(0.06)
+        assert (shared.counters["delivered"], shared.counters["unsent"]) == (number + 1, 0)
+
+
+async def test_events_that_each_depend_on_the_last_rarely_wait(simulated_mesh: SimulatedMesh) -> None:
+    tank = await simulated_mesh.start("tank")
+    shared = await tank.bridge.share(LEVEL).ready(WAIT_S)
+    began_s = simulated_mesh.elapsed_s
+    for number in range(100):
+        tank.publish(LEVEL, number)
+        await asyncio.sleep(0.05)
+        await until(lambda: not shared.counters["pending"])
+    assert simulated_mesh.elapsed_s - began_s < 6
 
 
 async def test_delayed_results_of_a_pipeline_share_a_frame_and_survive_a_kill(

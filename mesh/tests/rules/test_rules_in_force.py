@@ -252,7 +252,8 @@ async def test_a_right_that_is_taken_away_ends_with_its_keys_and_the_others_are_
     with pytest.raises(KeyMissing):
         parts.sealing.keyring.key_for("d", reading("gw-1").addr, parts.me.clock.now_ms())
     assert alarms == list(range(alarms[0], alarms[-1] + 1))
-    assert alarms[-1] >= controller.bridge.graph.latest(ALARMS).value - 2  # type: ignore[union-attr]  # it has published
+    # An entry has five events.
+    assert alarms[-1] >= controller.bridge.graph.latest(ALARMS).value - 6  # type: ignore[union-attr]  # it has published
     assert len(list(mesh.folder("ctl-1").glob("*.grant*"))) == 2
 
     returned = await mesh.restart("ctl-2")

@@ -116,7 +116,7 @@ class NodeRoutes:
         if "timestamp" in envelope:
             raise TypeError("publish() has no parameter 'timestamp': use `time`")
         timeout_s = to_seconds(timeout, "timeout")
-        bridge, publisher, is_stored = self._publisher_of(session, r, until)
+        bridge, publisher, stored = self._publisher_of(session, r, until)
         if not envelope.get("parents"):
             envelope = in_active_trace(session.diagnostics.recorder, envelope)
         envelope = with_current_inputs(envelope)
@@ -126,10 +126,10 @@ class NodeRoutes:
         except WouldBlock:
             event = None
         level = until or _default_level(session)
-        waits = is_stored and _waits_for_storage(bridge, until)
+        waits = stored is not None and _waits_for_storage(bridge, until)
         # With `linger`, the caller has passed `until` to flush the route.
-        if waits and event is not None and r.linger is None:
-            wait = bridge.wait_for_published(level, timeout_s)
+        if stored is not None and waits and event is not None and r.linger is None:
+            wait = partial(stored.wait_for_event, level, event.seq, timeout_s)
             if until is not None:
                 # It flushes the route, and its error is logged, even if nobody awaits it.
                 reply = wait()
@@ -140,7 +140,7 @@ class NodeRoutes:
             published = event or await publisher.apublish(r, value, **envelope)
             if waits:
                 await bridge.reached(level, timeout_s)
-            elif not is_stored and bridge.state != "ready":
+            elif stored is None and bridge.state != "ready":
                 try:
                     await _wait_for_discovery(bridge, min(timeout_s, ANNOUNCE_S))
                 except MeshfoldError as error:
@@ -205,8 +205,7 @@ class NodeRoutes:
         return self._lifecycle.reply(correct())
 
     def _durable_share(self, session: Session, r: Route[Any], until: Level | None) -> DurablePublisher:
-        self._publisher_of(session, r, until)
-        share = session.store.shared(r.address)
+        *_, share = self._publisher_of(session, r, until)
         assert share is not None
         return share
 
@@ -225,7 +224,8 @@ class NodeRoutes:
         timeout_s = to_seconds(timeout, "timeout")
         envelope = with_current_inputs(in_active_trace(session.diagnostics.recorder, {}))
         batch = ValueBatch(check_route(r), values, times, keys, envelope)
-        bridge, publisher, is_stored = self._publisher_of(session, r, until)
+        bridge, publisher, stored = self._publisher_of(session, r, until)
+        is_stored = stored is not None
         is_one_part = batch.count <= PART_EVENTS
         if is_one_part:
             batch.check(0)
@@ -257,8 +257,8 @@ class NodeRoutes:
 
     def _publisher_of(
         self, session: Session, r: Route[Any], until: Level | None
-    ) -> tuple[Publisher, Graph | RouteAttribution, bool]:
-        """Share a route. Return its bridge, what the caller publishes through, and whether it is stored."""
+    ) -> tuple[Publisher, Graph | RouteAttribution, DurablePublisher | None]:
+        """Share a route. Return its bridge, what the caller publishes through, and its durable bridge."""
         session.trust.require_member()
         stored = session.store.shared(r.address)
         bridge = stored or self.ensure_shared(r)
@@ -266,11 +266,11 @@ class NodeRoutes:
         if until is not None:
             _require_level(r, until, is_stored=stored is not None)
         if stored is None:
-            return bridge, session.me.graph, False
+            return bridge, session.me.graph, None
         if stored.highest_token:
             # The readers in this node's graph would get the event before the voters reject it.
             stored.require_leadership()
-        return bridge, stored.attribution.publisher(), True
+        return bridge, stored.attribution.publisher(), stored
 
     def append[T](
         self,

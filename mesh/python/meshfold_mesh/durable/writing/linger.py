@@ -1,7 +1,7 @@
 """Batches the events of a durable route in memory, so that they share a frame, a disk write and an entry.
 
-Events wait for the route's `linger`. Without one, single events are sent immediately, and only the events of
-a busy route wait briefly.
+Events wait for the route's `linger`. Without one, an event is sent at once, unless the route is busy. It is
+then sent one interval after the last entry.
 
 Invariants:
 - Events never linger while a caller waits for them to be sent, or once there are enough for a frame. If it
@@ -21,18 +21,21 @@ from typing import Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.durations import to_seconds
 
-__all__ = ("LingerTimer",)
+__all__ = ("PROMPT_INTERVAL_S", "LingerTimer")
 
-#: Seconds that the events of a busy route linger. A route is busy after this many consecutive writes that
-#: each followed the previous one within `BUSY_S`.
-LINGER_S: Final = 0.08
-BUSY_S: Final = 0.05
+#: Seconds between the entries of a busy route, and of one with write requests or the results of a pipeline.
+INTERVAL_S: Final = 0.25
+PROMPT_INTERVAL_S: Final = 0.05
+#: A route is busy after this many consecutive writes that each followed the previous one within its interval.
 BUSY_WRITES: Final = 4
-#: Seconds without lingering after a wait that was of no use.
+#: Seconds without lingering after a wait that was of no use. They double with each further one.
 REST_S: Final = 1.0
+REST_S_MAX: Final = 8.0
 #: Number of checks per wait for whether enough events have accumulated, and the maximum seconds between them.
+#: A busy route is not checked after a wait with few events, because waking up costs more than they do.
 LOOKS: Final = 4
 LOOK_S_MAX: Final = 1.0
+FEW_EVENTS: Final = 32
 ENOUGH_EVENTS: Final = 2048
 
 
@@ -57,6 +60,8 @@ class LingerTimer:
     ) -> None:
         self._scope = scope
         self._linger_s = 0.0 if linger is None else to_seconds(linger, "linger")
+        #: Any thread may set it.
+        self.interval_s = INTERVAL_S
         self._pending = pending
         self._last_seq = last_seq
         self._is_awaited = is_awaited
@@ -64,7 +69,11 @@ class LingerTimer:
         self._timer: asyncio.TimerHandle | None = None
         #: by the clock of the event loop
         self._released_at = self._rests_until = -math.inf
+        self._rest_s = REST_S
         self._quick_writes = 0
+        #: the first event of the current wait, and the number of events in the last one
+        self._first_seq = 0
+        self._batched = FEW_EVENTS
 
     @property
     def holds(self) -> bool:
@@ -81,35 +90,40 @@ class LingerTimer:
         if self._timer is not None:
             return
         now = self._scope.loop.time()
-        self._quick_writes = self._quick_writes + 1 if now - self._released_at < BUSY_S else 0
+        due = self._released_at + self.interval_s
+        self._quick_writes = self._quick_writes + 1 if now < due else 0
         is_busy = self._quick_writes >= BUSY_WRITES and now >= self._rests_until
-        if (self._linger_s or is_busy) and not self._is_awaited():
-            self._look(now + (self._linger_s or LINGER_S), self._last_seq())
-        else:
+        if not (self._linger_s or is_busy) or self._is_awaited():
             self._end()
+        else:
+            self._first_seq = self._last_seq()
+            self._look(now + self._linger_s if self._linger_s else due)
 
     def expedite(self) -> None:
         """Flush now, because a caller is waiting for the events."""
         if self._timer is not None:
             self._timer.cancel()
-            self._rest()
+            self._rests_until = self._scope.loop.time() + REST_S
             self._end()
 
-    def _look(self, until: float, first_seq: int) -> None:
-        pending = self._pending()
+    def _look(self, until: float) -> None:
         left_s = until - self._scope.loop.time()
-        look_s = min((self._linger_s or LINGER_S) / LOOKS, LOOK_S_MAX)
-        if pending >= ENOUGH_EVENTS:
-            self._end()
-        elif left_s > look_s / 2:
-            self._timer = self._scope.call_later(min(left_s, look_s), lambda: self._look(until, first_seq))
+        look_s = min((self._linger_s or self.interval_s) / LOOKS, LOOK_S_MAX)
+        if self._pending() >= ENOUGH_EVENTS:
+            self._expire()
+        elif left_s > 1.5 * look_s and (self._linger_s or self._batched >= FEW_EVENTS):
+            self._timer = self._scope.call_later(look_s, lambda: self._look(until))
         else:
-            if self._last_seq() == first_seq:
-                self._rest()
-            self._end()
+            self._timer = self._scope.call_later(left_s, self._expire)
 
-    def _rest(self) -> None:
-        self._rests_until = self._scope.loop.time() + REST_S
+    def _expire(self) -> None:
+        self._batched = self._last_seq() - self._first_seq + 1
+        if self._batched > 1:
+            self._rest_s = REST_S
+        else:
+            self._rests_until = self._scope.loop.time() + self._rest_s
+            self._rest_s = min(2 * self._rest_s, REST_S_MAX)
+        self._end()
 
     def _end(self) -> None:
         self._timer = None

@@ -25,7 +25,7 @@ from meshfold_mesh.durable.options import ShareOptions, require_reachable
 from meshfold_mesh.durable.writing.acknowledgements import Acknowledgements
 from meshfold_mesh.durable.writing.attribution import RouteAttribution
 from meshfold_mesh.durable.writing.indexer import Indexer
-from meshfold_mesh.durable.writing.linger import LingerTimer
+from meshfold_mesh.durable.writing.linger import PROMPT_INTERVAL_S, LingerTimer
 from meshfold_mesh.durable.writing.outbox_recovery import OutboxRecovery
 from meshfold_mesh.durable.writing.paused_readers import PausedReaders
 from meshfold_mesh.durable.writing.progress_reporter import ProgressReporter
@@ -124,6 +124,8 @@ class DurablePublisher(Publisher):
             lambda: not self.has_staged(self._queue.awaited_seq),
             partial(committer.wake, self.outbox),
         )
+        if route.addr.plane == "write":
+            self.send_promptly()
         self._queue = SealingQueue(me.graph, log, self.writer, self._envelope, flow, self._on_ready)
         self.reporter = ProgressReporter(me, committer, self.writer, self._has_unsealed_events)
         self._publish_writer = BatchWriter(0, max_age_ns(route.max_age))
@@ -135,6 +137,10 @@ class DurablePublisher(Publisher):
         self._scope.defer(self._flush)
         committer.add_output(self)
         self._storing.spawn_threadsafe("starting", partial(self._begin, earlier, keyring, refusals))
+
+    def send_promptly(self) -> None:
+        """Let the events of a busy route wait less, because they are requests or results. Thread-safe."""
+        self._linger.interval_s = PROMPT_INTERVAL_S
 
     def declare_writer(self) -> None:
         """See `ProgressReporter.declare`. Thread-safe."""
@@ -432,9 +438,10 @@ class DurablePublisher(Publisher):
     def wait_for_published(self, level: Level, timeout_s: float | None) -> Callable[[], Reply[None]]:
         """See `Publisher.wait_for_published`."""
         require_reachable(self.route, level)
-        return partial(self._reached, level, self._queue.last_seq(), timeout_s)
+        return partial(self.wait_for_event, level, self._queue.last_seq(), timeout_s)
 
-    def _reached(self, level: Level, seq: int, timeout_s: float | None) -> Reply[None]:
+    def wait_for_event(self, level: Level, seq: int, timeout_s: float | None) -> Reply[None]:
+        """Like the function of `wait_for_published`, for the events up to a number, and a reachable level."""
         if self._state == "closed":
             # Its event loop may have ended.
             outcome = Future[None]()

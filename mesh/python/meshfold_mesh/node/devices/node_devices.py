@@ -125,6 +125,6 @@ class NodeDevices:
             parts.trust.require(Action.OWN, binding.request)
             parts.store.routes.share(
                 binding.state, ShareOptions.of(binding.state), None, express=False, fence=None
-            )
+            ).send_promptly()
         if device.publisher is None:
             device.publisher = StatePublisher(parts, running.publishers, device.shadow)

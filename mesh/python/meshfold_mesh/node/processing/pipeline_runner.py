@@ -192,6 +192,8 @@ class PipelineRunner:
         for route in outputs:
             if not is_private(route):
                 self._share(route)
+                if (stored := self._store.shared(route.address)) is not None:
+                    stored.send_promptly()
         self._written.update(route.address for route in outputs)
         return remote
 
