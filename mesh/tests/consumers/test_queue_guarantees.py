@@ -122,6 +122,52 @@ async def test_a_living_worker_keeps_its_lease_and_shares_what_it_has_prefetched
     assert (await queue.snapshot()).dead == 0
 
 
+@pytest.mark.parametrize(("is_awaited", "round_trips_max"), [(False, 0.3), (True, 1.2)])
+async def test_a_short_job_takes_one_round_trip_at_most(
+    simulated_mesh: SimulatedMesh, is_awaited: bool, round_trips_max: float
+) -> None:
+    mesh = simulated_mesh
+    host, worker = await start(mesh, "host", "worker")
+    await store(host, JOBS, range(101))
+    host.queue("mail", JOBS)
+    consumer = worker.queue("mail", JOBS, host=False).consumer()
+    first = await receive(consumer)
+    with mesh.delay("worker", 0.1):
+        began_s = mesh.elapsed_s
+        await first.ack()
+        round_trip_s = mesh.elapsed_s - began_s
+        for number in range(1, 101):
+            job = await receive(consumer)
+            assert (job.value, job.attempt) == (number, 1)
+            settlement = job.ack()
+            if is_awaited:
+                await settlement
+        assert mesh.elapsed_s - began_s < 100 * round_trips_max * round_trip_s
+
+
+async def test_no_job_waits_behind_a_long_one(simulated_mesh: SimulatedMesh) -> None:
+    host, worker = await start(simulated_mesh, "host", "worker")
+    await store(host, JOBS, range(60))
+    queue = host.queue("mail", JOBS)
+    consumer = worker.queue("mail", JOBS, host=False).consumer()
+    for _ in range(20):
+        (await receive(consumer)).ack()
+    long = await receive(consumer)
+    assert (await queue.snapshot()).groups[0].leased > 5
+    assert sorted(await drain(queue.consumer(), 0.3)) == list(range(21, 60))
+    await long.ack()
+
+
+async def test_no_prefetched_job_overtakes_a_failed_one_with_its_key(simulated_mesh: SimulatedMesh) -> None:
+    (host,) = await start(simulated_mesh, "host")
+    await store(host, JOBS, range(40), key="one")
+    consumer = host.queue("mail", JOBS, retry=Retry(1, backoff=1.0)).consumer()
+    for _ in range(20):
+        (await receive(consumer)).ack()
+    (await receive(consumer)).nack()
+    assert await drain(consumer) == list(range(20, 40))
+
+
 async def test_an_acknowledgement_that_arrives_during_a_checkpoint_waits_for_the_next_one(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ from meshfold_mesh.base.shutdown import Caller, Shutdown, current_caller
 from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.consumers.queues.job import Job
 from meshfold_mesh.consumers.queues.leases import Leases
+from meshfold_mesh.consumers.queues.prefetch import HOLD_S, AdaptivePrefetch, Prefetch
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.consumers.queues.settlements import Settlements
 from meshfold_mesh.protocol.queues import (
@@ -27,6 +28,7 @@ from meshfold_mesh.protocol.queues import (
     LeaseQuery,
     LeaveQuery,
     MemberQuery,
+    Outcome,
 )
 
 __all__ = ("QueueConsumer",)
@@ -57,7 +59,7 @@ class QueueConsumer[T]:
         host: HostClient,
         settings: QueueSettings,
         who: MemberQuery,
-        prefetch: int,
+        prefetch: int | None,
         job_timeout_s: float | None,
         scope: Scope,
         shutdown: Shutdown,
@@ -65,7 +67,9 @@ class QueueConsumer[T]:
         self._host = host
         self._settings = settings
         self._who = who
-        self._prefetch = prefetch
+        self._prefetch = AdaptivePrefetch() if prefetch is None else Prefetch(prefetch)
+        #: runs while the waiting jobs are speculative
+        self._hold_timer: asyncio.TimerHandle | None = None
         self._shutdown = shutdown
         self._closed_by: Caller | None = None
         self._loop = scope.loop
@@ -73,7 +77,7 @@ class QueueConsumer[T]:
         self.member = who.member
         #: whether `close` was called
         self.closed = False
-        self._settlements = Settlements(host, who, settings.results_schema, scope.loop)
+        self._settlements = Settlements(host, who, settings.results_schema, scope.loop, self._on_outcome)
         self._changed = threading.Condition()
         self._arrived = Wake()
         self._demand = asyncio.Event()
@@ -147,11 +151,39 @@ class QueueConsumer[T]:
                 raise self._error
             if self._shutdown.has_begun:
                 return None
+            prefetch = self._prefetch
+            prefetch.record_request()
+            if prefetch.must_return:
+                self._release_waiting()
             before = self._leases.waiting
-            job = self._leases.take()
-            if before > self._prefetch // 2 >= self._leases.waiting:
+            if (job := self._leases.take()) is not None:
+                prefetch.record_taken()
+            if before > prefetch.low >= self._leases.waiting:
                 self._loop.call_soon_threadsafe(self._demand.set)
             return job
+
+    def _on_outcome(self, outcome: Outcome) -> None:
+        if self._prefetch.record_outcome(outcome) and not self._leases.waiting:
+            self._loop.call_soon_threadsafe(self._demand.set)
+
+    def _release_waiting(self) -> None:
+        if self._hold_timer is not None:
+            self._leases.release_waiting()
+        self._prefetch.must_return = False
+
+    def _limit_hold(self, *, is_speculative: bool) -> None:
+        if self._hold_timer is not None:
+            self._hold_timer.cancel()
+        self._hold_timer = self._scope.call_later(HOLD_S, self._end_hold) if is_speculative else None
+
+    def _end_hold(self) -> None:
+        """Return the jobs that wait behind a long one."""
+        with self._changed:
+            if self._waiting and self._leases.waiting:
+                return self._limit_hold(is_speculative=True)
+            if self._error is None:
+                self._release_waiting()
+            self._hold_timer = None
 
     @contextlib.contextmanager
     def _wanting(self) -> Generator[None]:
@@ -167,9 +199,7 @@ class QueueConsumer[T]:
     def _wanted(self) -> int:
         with self._changed:
             spare = self._leases.waiting - self._waiting
-        if spare > self._prefetch // 2 or self.closed or self._shutdown.has_begun:
-            return 0
-        return min(JOBS_MAX, self._prefetch - spare)
+        return 0 if self.closed or self._shutdown.has_begun else min(JOBS_MAX, self._prefetch.wanted(spare))
 
     async def _run(self) -> None:
         try:
@@ -193,10 +223,13 @@ class QueueConsumer[T]:
     async def _lease_all(self) -> None:
         who = self._who
         while True:
+            is_speculative = self._prefetch.is_speculative
             leased = await self._host.ask(QUEUE_LEASE, self._lease_query())
             with self._changed:
                 self._leases.release_overdue()
                 self._leases.update(leased)
+                if leased.leases:
+                    self._limit_hold(is_speculative=is_speculative)
             self._notify()
             if mismatch := self._leases.mismatch:
                 text = f"a consumer waits for another version of {who.queue}, or of this node: {mismatch}"

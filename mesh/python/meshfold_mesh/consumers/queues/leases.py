@@ -160,6 +160,12 @@ class Leases[T]:
             lease.lost = True
         return None
 
+    def release_waiting(self) -> None:
+        """Return all waiting jobs, so that none overtakes another."""
+        while self._waiting:
+            lease = self._waiting.popleft().lease
+            lease.settle(Outcome(lease.ticket, "release"))
+
     def release_overdue(self) -> None:
         """Return the waiting jobs if none was taken for a whole lease,
         and those that were dropped or have run too long.
@@ -167,10 +173,7 @@ class Leases[T]:
         now_s = time.monotonic()
         lease_s = to_seconds(self._settings.config.lease, "lease")
         if self._waiting and now_s - max(self._waiting[0].since_s, self._taken_s) >= lease_s:
-            # Return all of them, so that none overtakes another.
-            while self._waiting:
-                lease = self._waiting.popleft().lease
-                lease.settle(Outcome(lease.ticket, "release"))
+            self.release_waiting()
         for ticket, running in self._running.items():
             lease = self._all[ticket]
             age_s = now_s - running.since_s

@@ -122,11 +122,20 @@ class _Batch:
 
 
 class Settlements:
-    """The outcomes that wait for the host. There are at most as many as the consumer has leases."""
+    """The outcomes that wait for the host. There are at most as many as the consumer has leases.
+
+    :param on_added: called with each outcome, in the thread that adds it. It must take no lock
+    """
 
     def __init__(
-        self, host: HostClient, member: MemberQuery, results_schema: bytes, loop: asyncio.AbstractEventLoop
+        self,
+        host: HostClient,
+        member: MemberQuery,
+        results_schema: bytes,
+        loop: asyncio.AbstractEventLoop,
+        on_added: Callable[[Outcome], None],
     ) -> None:
+        self._on_added = on_added
         self._host = host
         self._member = member
         self._results_schema = results_schema
@@ -156,7 +165,8 @@ class Settlements:
             batch.returns_jobs |= outcome.how in ("retry", "release")
             batch.size += len(outcome.result or b"") + 6 * len(outcome.reason)
             batch.open = batch.size < JOB_BYTES_MAX and len(batch.outcomes) < JOBS_MAX
-            return Settlement(batch.answer, outcome.ticket, event, self._loop)
+        self._on_added(outcome)
+        return Settlement(batch.answer, outcome.ticket, event, self._loop)
 
     def too_late(self, ticket: int, event: Event[Any]) -> Settlement:
         """Count an outcome for a lease that is known to have ended."""

@@ -98,7 +98,7 @@ class WorkQueue[T](Consumer):
         group: str | None = None,
         *,
         name: str = "consumer",
-        prefetch: int = 0,
+        prefetch: int | None = None,
         job_timeout: Duration | None = None,
     ) -> QueueConsumer[T]:
         """Join a consumer group, and return the new consumer.
@@ -106,9 +106,9 @@ class WorkQueue[T](Consumer):
         :param group: the group to join. Defaults to a separate group in the mode `mpmc_replicated`, and
             otherwise to the queue's first group
         :param name: the prefix of the member's name in listings
-        :param prefetch: how many jobs to lease in advance, up to 1024. This makes short jobs much faster.
-            Prefetched jobs use no attempt while they wait, and return to the queue if none is taken within
-            the queue's `job_lease`
+        :param prefetch: how many jobs to lease in advance, up to 1024. They use no attempt while they wait,
+            and return to the queue if none is taken within its `job_lease`. By default, up to 64 are leased
+            in advance while jobs are short, and they return after 0.1 s or a failure
         :param job_timeout: the time after which a running job counts as failed and is redelivered to another
             worker. The timeout is detected within two seconds, and does not interrupt your code. By default
             there is no limit
@@ -123,7 +123,7 @@ class WorkQueue[T](Consumer):
             self._trust.book, self._me.identity, self.name, Action.WRITE_REQUEST, Action.OWN
         )
         self._trust.require(Action.PAYLOAD_OPEN, settings.jobs)
-        if not 0 <= prefetch <= JOBS_MAX:
+        if prefetch is not None and not 0 <= prefetch <= JOBS_MAX:
             raise WiringError(f"prefetch cannot be {prefetch}", fix=f"use 0 to {JOBS_MAX}", item="prefetch")
         if job_timeout is not None and not job_timeout > 0:
             raise WiringError(
