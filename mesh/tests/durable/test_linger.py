@@ -8,6 +8,7 @@ import time
 import pytest
 
 from mesh.tests.support.failover import collect
+from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.storing import values
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import route
@@ -89,6 +90,25 @@ async def test_the_results_of_a_live_pipeline_are_sent_sooner(simulated_mesh: Si
         await tank.publish(raw, number)
         await asyncio.sleep(0.06)
         assert (shared.counters["delivered"], shared.counters["unsent"]) == (number + 1, 0)
+
+
+async def test_a_durable_route_queues_live_events_only_from_its_first_live_reader_on(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    tank, office = await simulated_mesh.start("tank", "office")
+    await tank.publish(LINGERING, 0, until="broker")
+    await simulated_mesh.advance(2)
+    bridges = parts_of(tank).bridges
+    for number in range(1, 5):
+        await tank.publish(LINGERING, number)
+        assert [(tally.offered, tally.pending) for tally in bridges.tallies()] == [(number + 1, 0)]
+    live = route(LINGERING.text, int)
+    reader = await office.bridge.read(live).ready(WAIT_S)
+    await tank.publish(LINGERING, 5)
+    await simulated_mesh.advance(2)
+    latest = office.bridge.graph.latest(live)
+    assert (latest and latest.value, reader.counters["dropped"]) == (5, {})
+    assert [(tally.first_seq, tally.offered, tally.sent_seq) for tally in bridges.tallies()] == [(1, 6, 6)]
 
 
 async def test_events_that_each_depend_on_the_last_rarely_wait(simulated_mesh: SimulatedMesh) -> None:

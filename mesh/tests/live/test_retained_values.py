@@ -140,9 +140,11 @@ async def test_lost_first_events_count_only_for_a_reader_that_was_there_before(
         bridge.pause()
         async with mesh.node("edge") as edge:
             sender: Any = await edge.bridge.share(STATE).ready(WAIT_S)
-            sender._on_demand = on_demand
+            if on_demand:
+                sender._queue.suspend()
             monkeypatch.setattr(sender._writer, "_publish", lambda *_: None)
             edge.bridge.graph.publish_many(STATE, range(17))
+            sender.record_stored(lambda: 17)
             await until(lambda: sender.next_seq == 18)
             bridge.unpause()
             await bridge.ready(WAIT_S)

@@ -255,7 +255,7 @@ class Bridges:
             if bridge is None:
                 continue
             tally = bridge.tally()
-            if tally.pending:
+            if tally.pending or bridge.has_unreported_events:
                 # A tap that is not empty does not report further events.
                 changed.add(address)
             if tally != self._tallies.get(address):

@@ -7,6 +7,7 @@ verifying a frame costs 0.1 ms regardless of its size, so events are batched for
 """
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -31,7 +32,7 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.live import LiveStart
 from meshfold_mesh.protocol.records import Tally
 from meshfold_mesh.rpc.write_server import WriteServer
-from meshfold_security.stamps import NO_STAMP, stamp_ms
+from meshfold_security.stamps import stamp_ms
 
 __all__ = ("OutgoingBridge",)
 
@@ -92,6 +93,7 @@ class OutgoingBridge(Publisher):
         self._address = route.address
         self._express = express
         self._on_demand = on_demand
+        self._stored_pending: Callable[[], int] = int
         if not on_demand or write_server is not None:
             activity.live.add(route.address)
         self._sends_retained = True
@@ -138,12 +140,6 @@ class OutgoingBridge(Publisher):
         """Called in the publisher's thread when the queue is no longer empty."""
         if self._state != "ready" or not is_running_loop(self._scope.loop):
             self._scope.call_soon_threadsafe(self._pump)
-        elif self._on_demand:
-            # No reader waits for these events. Those of a slow route are not worth a timer.
-            if self._pacer.is_quiet:
-                self._pump()
-            else:
-                self._pacer.send_in(UNREAD_WINDOW_S)
         else:
             self._pacer.event_arrived()
         self._activity.changed.add(self._address)
@@ -172,6 +168,8 @@ class OutgoingBridge(Publisher):
         await announcer.announced(self._address)
         if self._on_demand and self._audience.has_reader(self._address):
             self.reader_asked(metadata=False)
+        elif self._on_demand and not self._closing:
+            self._queue.suspend()
         if self._credit is not None:
             self._scope.defer(self._credit.close)
             await self._credit.start(self._on_credit)
@@ -226,7 +224,7 @@ class OutgoingBridge(Publisher):
         The rest stays pending.
         """
         self._activity.changed.add(self._address)
-        if self._held or self._state != "ready" or self._closing:
+        if self._held or self._state != "ready" or self._closing or self._on_demand:
             return
         now_s = self._loop.time()
         if not self._pacer.is_due(now_s, congested=self._transport.congested):
@@ -244,8 +242,6 @@ class OutgoingBridge(Publisher):
             self._pacer.send_at(now_s)
 
     def _window_s(self) -> float:
-        if self._on_demand:
-            return UNREAD_WINDOW_S / 5
         if self._express:
             return 0.0
         unread = self._write_server is not None and not self._audience.is_read(self._address)
@@ -253,8 +249,8 @@ class OutgoingBridge(Publisher):
 
     def _send_frame(self) -> bool:
         """Send the next batch. Return False if there is none, or it may not be sent now."""
-        stamp = NO_STAMP if self._on_demand else self._clock.stamp()
-        if stamp and not (self._transport.connected and self._rule.may_seal(self.route, stamp_ms(stamp))):
+        stamp = self._clock.stamp()
+        if not (self._transport.connected and self._rule.may_seal(self.route, stamp_ms(stamp))):
             if self._retry is None and self._queue.tap.pending:
                 self._retry = self._scope.call_later(RETRY_S, self._retry_send)
             return False
@@ -264,7 +260,7 @@ class OutgoingBridge(Publisher):
                 self._credit.credit.record_wait()
             return False
         self._pacer.alone = False
-        sent = self._on_demand or self._writer.write(batch, stamp)
+        sent = self._writer.write(batch, stamp)
         self._queue.done(batch.last_seq, sent=sent)
         self._activity.changed.add(self._address)
         if self._credit is not None:
@@ -285,9 +281,26 @@ class OutgoingBridge(Publisher):
     def reader_asked(self, *, metadata: bool) -> None:
         """Start sending, because a reader has requested the route. Its heartbeat may still be in flight."""
         self._on_demand = False
+        if self._queue.is_suspended:
+            self._queue.resume()
         self._activity.live.add(self._address)
         if metadata:
             self._writer.metadata_requested()
+
+    def record_stored(self, pending: Callable[[], int]) -> None:
+        """Record that events have come to the empty queue of the route's durable bridge.
+
+        :param pending: returns how many are in that queue
+        """
+        if self._queue.is_suspended:
+            self._stored_pending = pending
+            self._queue.record_passed(pending())
+            self._activity.changed.add(self._address)
+
+    @property
+    def has_unreported_events(self) -> bool:
+        """Whether events can be published without a call of `record_stored`."""
+        return self._queue.is_suspended and self._stored_pending() > 0
 
     @property
     def sends_retained(self) -> bool:
@@ -358,7 +371,9 @@ class OutgoingBridge(Publisher):
 
     async def _flush(self) -> None:
         self._closing = True
-        while self._send_frame():
+        if self._on_demand and not self._queue.is_suspended:
+            self._queue.suspend()
+        while not self._on_demand and self._send_frame():
             if self._transport.congested:
                 await self._transport.drained()
 

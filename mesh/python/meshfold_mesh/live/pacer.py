@@ -16,8 +16,6 @@ __all__ = ("BATCH_WINDOW_S", "Pacer")
 
 #: Seconds after a frame during which events are batched.
 BATCH_WINDOW_S = 0.001
-#: A route that has sent nothing for this many seconds is quiet.
-QUIET_S = 0.2
 
 
 class Pacer:
@@ -50,15 +48,6 @@ class Pacer:
             self._timer = self._timer or self._scope.call_soon(self._send_burst)
         else:
             self._scope.call_soon(self._pump)
-
-    @property
-    def is_quiet(self) -> bool:
-        """Whether the last frame was sent more than `QUIET_S` ago."""
-        return self._scope.loop.time() > self._next_s + QUIET_S
-
-    def send_in(self, seconds: float) -> None:
-        """Send after this time, unless a timer runs already."""
-        self._timer = self._timer or self._scope.call_later(seconds, self._on_timer)
 
     def send_at(self, at_s: float) -> None:
         """Send at a time of the event loop. Call it only while a frame is due."""

@@ -1,10 +1,12 @@
 """The queue of a shared route's unsent events, and its send progress.
 
-Invariant: every offered event is sent, dropped or pending, even after `close`.
+Invariant: every offered event is sent, dropped or pending, even after `close`. While the queue is suspended,
+it has no tap, and each event counts as sent.
 """
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from meshfold_core.graph import Graph
@@ -49,11 +51,50 @@ class SendQueue:
         #: whether readers limit the route now
         self.limited = False
         self._final: EdgeCounters | None = None
-        self.tap = graph.links.tap(
-            route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
+        self._open_tap = partial(
+            graph.links.tap, route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
         )
+        self.tap = self._open_tap()
+        self.is_suspended = False
+        #: the events that were published before this queue was created, and those since then without the tap
+        self._before_seq = graph.flow.published(route)
+        self._passed = 0
         #: Events below this sequence number were sent, or were published before this queue was created.
-        self.next_seq = graph.flow.published(route) + 1
+        self.next_seq = self._before_seq + 1
+
+    def suspend(self) -> None:
+        """Close the tap, because nobody reads the route. Only before the first `take`."""
+        pending = self.tap.pending
+        self.tap.close()
+        self.is_suspended = True
+        self.record_passed(pending)
+
+    def record_passed(self, events: int) -> None:
+        """Record the time of the last events that were published while it is suspended."""
+        self._pass(self._graph.flow.published(self._route))
+        if events:
+            self._recent.append((self.next_seq - events, self._clock.mono_ns()))
+
+    def _pass(self, last_seq: int) -> None:
+        self._passed = last_seq - self._before_seq
+        self.next_seq = last_seq + 1
+        if self._passed:
+            self._sent_seq = last_seq
+        if self._passed and not self._first_seq:
+            self._first_seq = self._before_seq + 1
+            self._first_ms = self._clock.mono_ms()
+
+    def resume(self) -> None:
+        """Queue the events that are published from now on."""
+        self.tap = self._open_tap()
+        self.is_suspended = False
+        published = partial(self._graph.flow.published, self._route)
+        while True:
+            last_seq = published()
+            offered = self.tap.counters().offered
+            # Another thread may publish.
+            if last_seq == published():
+                return self._pass(last_seq - offered)
 
     def _on_ready(self) -> None:
         self._notify()
@@ -97,6 +138,8 @@ class SendQueue:
     def tally(self, generation: int, frame_ctr: int, *, held: bool) -> Tally:
         """The counters for a heartbeat. They are consistent, because nothing is awaited here."""
         published = self._graph.flow.published(self._route)
+        if self.is_suspended:
+            self._pass(published)
         counters = self.counters()
         return Tally(
             address=self._route.addr.text,
@@ -115,12 +158,24 @@ class SendQueue:
 
     def counters(self) -> EdgeCounters:
         """The events that were offered, taken and dropped, and those that wait."""
-        return self.tap.counters() if self._final is None else self._final
+        if self._final is not None:
+            return self._final
+        if self.is_suspended:
+            passed = self._graph.flow.published(self._route) - self._before_seq
+            return EdgeCounters(passed, passed, {})
+        own = self.tap.counters()
+        offered = own.offered + self._passed
+        return EdgeCounters(
+            offered, own.delivered + self._passed, own.dropped, own.pending, replayed=own.replayed
+        )
 
     def close(self) -> None:
         """Close the tap. Events that still wait are counted as dropped, for the last heartbeat."""
-        last = self.tap.counters()
+        if self.is_suspended:
+            self.record_passed(0)
+        last = self.counters()
         self.tap.close()
+        self.is_suspended = False
         lost = {"closed": last.pending} if last.pending else {}
         self._final = EdgeCounters(
             last.offered, last.delivered, {**last.dropped, **lost}, replayed=last.replayed

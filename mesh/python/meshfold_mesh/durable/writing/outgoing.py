@@ -36,6 +36,7 @@ from meshfold_mesh.durable.writing.waiters import Waiter, Waiters
 from meshfold_mesh.durable.writing.writer import CONFIRM_S, IDLE_S, RouteWriter
 from meshfold_mesh.durable.writing.writer_clock import BatchWriter, is_bounded
 from meshfold_mesh.live.base import Level, Publisher
+from meshfold_mesh.live.outgoing import OutgoingBridge
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.acknowledgements import AcknowledgingPartitions
@@ -77,7 +78,7 @@ class DurablePublisher(Publisher):
         route: Route[Any],
         options: ShareOptions,
         flow: FlowPolicy,
-        live: Publisher | None,
+        live: OutgoingBridge | None,
     ) -> None:
         super().__init__(route, scope)
         self._me = me
@@ -153,9 +154,18 @@ class DurablePublisher(Publisher):
     def _on_ready(self) -> None:
         # Called in the publisher's thread.
         if not self._has_begun or not is_running_loop(self._scope.loop):
-            self._scope.call_soon_threadsafe(self._linger.arrived)
-        elif not self._holding.locked():
+            self._scope.call_soon_threadsafe(self._arrived)
+        else:
+            self._arrived(is_held=self._holding.locked())
+
+    def _arrived(self, *, is_held: bool = False) -> None:
+        if self._live is not None:
+            self._live.record_stored(self._untaken)
+        if not is_held:
             self._linger.arrived()
+
+    def _untaken(self) -> int:
+        return self._queue.tap.pending
 
     async def _open(self, earlier: OutboxRecovery) -> None:
         await earlier.hand_over(self.route, self.options, self.outbox.rows.name)
