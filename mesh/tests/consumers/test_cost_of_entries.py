@@ -1,4 +1,4 @@
-"""What an entry costs a worker or a query, in Python calls so that speed does not matter."""
+"""What an entry costs a producer, a worker or a query, in Python calls so that speed does not matter."""
 
 import asyncio
 import sys
@@ -96,3 +96,25 @@ async def test_an_entry_of_a_history_takes_few_calls(simulated_mesh: SimulatedMe
     assert history.values == list(range(entries) if key is None else range(1, entries, 3))
     assert calls["Opener.verify_stored"] <= entries / 20
     assert calls.total() / entries <= 25, calls.most_common(20)
+
+
+@pytest.mark.parametrize(("pause_s", "events", "calls_max"), [(0.1, 100, 220), (0.001, 1000, 33)])
+async def test_an_event_of_a_busy_producer_takes_few_calls(
+    simulated_mesh: SimulatedMesh, pause_s: float, events: int, calls_max: int
+) -> None:
+    route = KWH.of("device")
+
+    async def publish(node: mf.Node, stop: asyncio.Event) -> None:
+        await node.publish(route, 0, until="broker")
+        await asyncio.sleep(5)
+        with calls_on("device") as calls:
+            for number in range(events):
+                node.publish(route, number)
+                await asyncio.sleep(pause_s)
+        counted.append(calls)
+        await stop.wait()
+
+    counted: list[Counter[str]] = []
+    await simulated_mesh.start(("device", publish))
+    await simulated_mesh.until(lambda: counted, 60)
+    assert counted[0].total() / events <= calls_max, counted[0].most_common(20)

@@ -51,13 +51,15 @@ class RouteAttribution:
 
     def try_publish[T](self, route: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Call `Graph.try_publish`, and count the event."""
-        self._add(1, 0)
+        with self._lock:
+            self._begun += 1
         try:
             event = self._graph.try_publish(route, value, **envelope)
         except BaseException:
             self._add(-1, 0)
             raise
-        self._add(0, 1)
+        with self._lock:
+            self._finished += 1
         return event
 
     def publish_many[T](
