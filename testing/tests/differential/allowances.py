@@ -24,7 +24,7 @@ from testing.tests.differential.losses import (
 from testing.tests.differential.oracle import Row, Stage, results
 from testing.tests.differential.outputs import BILLS_COPY, REPLAY, Output
 from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS
-from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Fault, Plan
+from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Fault, Plan, Reading
 
 _EVERYWHERE: Final = Span(None, -inf, inf)
 
@@ -192,6 +192,28 @@ def _lost_unannounced(output: Output) -> list[Span]:
     return affected(output.plan, output.stages, _never_announced(output.plan))
 
 
+def _lost_unwritten(output: Output) -> list[Span]:
+    """Return the results of the lost readings whose meter writes their key with no other one."""
+    plan = output.plan
+    if not any(stage.waits_for_writers for stage in output.stages):
+        return []
+    lost = most_lost(plan)
+    readings = [own for own in plan.readings(VICTIM) if own.side == 0]
+    if plan.loss == "omit row":
+        rows = {own.key for own in plan.frame if isinstance(own, Reading) and own.device == VICTIM}
+        lost = [own for own in readings if own.key not in rows]
+
+    def stay_of(own: Reading) -> object:
+        moves = [
+            plan.time_ns(own.event_s) < stage.span_ns for stage in output.stages if stage.by == "customer"
+        ]
+        return own.key, *moves
+
+    written = {stay_of(own) for own in readings if own not in lost}
+    spans = (Span(VICTIM, own.event_s, own.event_s) for own in lost if stay_of(own) not in written)
+    return with_empty_windows(output.stages, affected(plan, output.stages, spans))
+
+
 def _gaps_of(*losses: str) -> Callable[[Output], list[Span]]:
     return lambda output: planned_gaps(output) if output.plan.loss in losses else []
 
@@ -286,6 +308,12 @@ ALLOWANCES: Final = (
         "nothing marks the loss of readings whose origin had stored nothing, or nothing of their key",
         (Flaw.NO_GAP, Flaw.NO_TAINT, Flaw.NOT_EARLY),
         _lost_unannounced,
+    ),
+    Allowance(
+        "limit",
+        "a key that waits only for its writers does not know of a meter that has never written it",
+        (Flaw.NO_GAP, Flaw.NO_TAINT, Flaw.NOT_EARLY),
+        _lost_unwritten,
     ),
     Allowance(
         "bug",

@@ -1,4 +1,4 @@
-"""Adds to a plan what billing needs: keys that wait only for their writers, totals so far, and shifts.
+"""Adds to a plan: keys that wait only for their writers, totals so far, shifts and erasures.
 
 It has random numbers of its own, so the rest of the plan stays as it is.
 """
@@ -9,8 +9,8 @@ from random import Random
 from typing import Final
 
 from testing.tests.differential.oracle import SECOND, Stage
-from testing.tests.differential.pipelines import TIME_WINDOWS
-from testing.tests.differential.plan import Plan
+from testing.tests.differential.pipelines import TIME_WINDOWS, is_repaired
+from testing.tests.differential.plan import WATCHED_S, Correction, Fault, Plan, Reading
 
 #: A minute before the clocks of Oslo go forward, and back.
 _CLOCK_CHANGES: Final = (datetime(2030, 3, 31, 0, 59, tzinfo=UTC), datetime(2030, 10, 27, 0, 59, tzinfo=UTC))
@@ -43,6 +43,35 @@ def with_billing(plan: Plan) -> Plan:
         consumers=tuple(own._replace(stages=changed(own.stages)) for own in plan.consumers),
         rewinds=tuple(own._replace(wrong_stages=changed(own.wrong_stages)) for own in plan.rewinds),
     )
+
+
+def with_erasure(plan: Plan) -> Plan:
+    """Erase one key of a device when all readings are stored. Calendar windows are still open then."""
+    dice = Random(f"erasure {plan.seed}")
+    readings = [step for step in plan.body if isinstance(step, Reading) and step.side == 0]
+    # A source does not tell the ids of its events, and a handler gets no corrections.
+    is_direct = plan.layout != "source" and not plan.consumers[0].is_handler
+    is_plain = not (plan.loss or plan.rewinds)
+    if not (
+        plan.driver in ("mesh", "gateway")
+        and is_direct
+        and is_plain
+        and is_repaired(plan.stages)
+        and readings
+    ):
+        return plan
+    chosen = dice.choice(readings)
+    erased = (
+        own
+        for own in readings
+        if own.key == chosen.key and (own.device == chosen.device or plan.layout != "fleet")
+    )
+    at_s = max(step.at_s for step in plan.steps if isinstance(step, Fault | Correction)) + WATCHED_S
+    erasures = [Correction(at_s, own, None, is_erasure=True) for own in erased]
+    # An erasure does not reach a closed period.
+    frame = tuple(step for step in plan.frame if not (isinstance(step, Fault) and step.what == "close"))
+    close_s = max(plan.close_s, at_s + WATCHED_S)
+    return replace(plan, frame=frame, body=(*plan.body, *erasures), close_s=close_s, closed_s=None)
 
 
 def _drawn(dice: Random, stage: Stage, moved_s: int) -> Stage:

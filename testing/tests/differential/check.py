@@ -6,7 +6,7 @@ from itertools import count
 from typing import Final, Literal, NamedTuple
 
 from testing.tests.differential.allowances import ALLOWANCES, LIMITS, Allowance
-from testing.tests.differential.billing_plan import suits_billing, with_billing
+from testing.tests.differential.billing_plan import suits_billing, with_billing, with_erasure
 from testing.tests.differential.comparison import NOTHING_COMPARED, Comparison
 from testing.tests.differential.edit_plan import with_edits
 from testing.tests.differential.in_mesh import run_in_mesh
@@ -47,6 +47,8 @@ def plan_of(seed: int, options: Collection[Option] = ()) -> Plan:
         plan = with_edits(plan)
     elif "rewinds" not in options:
         plan = next(filter(_has_rows, (with_late_input(plan), plan)))
+    if "billing" in options and "link" not in options:
+        plan = next(filter(_has_rows, (with_erasure(plan), plan)))
     return with_link(plan) if "link" in options else plan
 
 

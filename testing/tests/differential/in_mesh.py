@@ -86,9 +86,12 @@ def run_in_mesh(plan: Plan) -> Outcome:
 
 def _rules(plan: Plan) -> str:
     offline_max = f'roles.device.offline_max = "{OFFLINE_MAX_S}s"' if plan.loss == "long outage" else ""
+    erases = any(isinstance(step, Correction) and step.is_erasure for step in plan.body)
+    eraser = 'roles.eraser.corrects = ["*/meter/*"]\nnodes.eraser = ["operator"]' * erases
     return f"""
         roles.device.publishes = ["shared/meter/>"]
         {offline_max}
+        {eraser}
         roles.worker.reads = ["*/meter/*", "*/meter/*@*", "shared/results/*", "shared/results/*@*"]
         roles.worker.reads_since = 2020-01-01
         roles.worker.publishes = ["shared/results/*"]
@@ -120,6 +123,7 @@ class _Run:
         #: the site and the nodes of each device and each worker
         self._nodes: dict[str, tuple[SimulatedMesh, list[str]]] = {}
         self._kills = 0
+        self._has_erased = False
         self._check = Check()
         #: by the `id` of a reading
         self._events: dict[int, mf.Event[float]] = {}
@@ -412,11 +416,21 @@ class _Run:
     async def _correct(self, correction: Correction) -> None:
         event = self._events[id(correction.reading)]
         node = await self._mesh.until(lambda: self._field.node(correction.reading.device))
-        if correction.value is None:
+        if correction.is_erasure:
+            await self._erase(correction.reading)
+        elif correction.value is None:
             await node.withdraw(event.route, event)
         else:
             await node.replace(event.route, event, float(correction.value))
         self._outcome.correct(correction, event.time)
+
+    async def _erase(self, reading: Reading) -> None:
+        """Erase the key of a reading, unless that has happened."""
+        if not self._has_erased:
+            self._has_erased = True
+            device = f"--device {reading.device}" * (self._plan.layout == "fleet")
+            key = f"--key {reading.key}" * (reading.key is not None)
+            await self._mesh.command(f"route erase '{input_route(self._plan, 0).text}' {device} {key} --yes")
 
     def _iso(self, at_s: int) -> str:
         return datetime.fromtimestamp(self._plan.time_ns(at_s) // SECOND, UTC).isoformat()

@@ -99,6 +99,8 @@ class Correction(NamedTuple):
     at_s: int
     reading: Reading
     value: float | None
+    #: whether an operator erases it instead, with all readings of its key
+    is_erasure: bool = False
 
 
 class Fault(NamedTuple):

@@ -83,6 +83,11 @@ def test_the_delays_of_hysteresis_agree_with_the_oracle(check) -> None:
     check("alarms")
 
 
+@pytest.mark.seeds([11, 81, 197, 214, 244, 299], new=200)
+def test_customers_totals_so_far_and_shifts_agree_with_the_oracle(check) -> None:
+    check("billing")
+
+
 @pytest.mark.seeds([1, 5], new=30)
 @pytest.mark.parametrize(
     "options", [(), pytest.param(("rewinds",), marks=pytest.mark.soak)], ids=["right code", "rewinds"]
