@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
-from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader, WiringError
+from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader, StoreDamaged, WiringError
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.resume_point import RESUME_POINT
 from meshfold_mesh.consumers.runner import RunContext, TaskRunner
@@ -157,7 +157,11 @@ class Registration:
         self._confirm_resume_point()
         if runner is not None and runner.checkpoints.is_local and runner.definition.can_resume:
             saved = runner.checkpoints.state.parts
-            point = runner.definition.resume_point(saved, runner.saved_offset(), runner.dead.events)
+            try:
+                point = runner.definition.resume_point(saved, runner.saved_offset(), runner.dead.events)
+            except StoreDamaged, msgspec.DecodeError:
+                # The next run reports that. The voters keep the last point.
+                point = None
             if point is not None and len(encoded := RESUME_POINT.encode(point)) <= RESUME_BYTES_MAX:
                 self._next_resume = encoded, runner.checkpoints.storage_check()
                 self._confirm_resume_point()
