@@ -350,6 +350,16 @@ impl KeyWriters {
         }
     }
 
+    /// Take back a gap by its id. A report names the device of an open gap, but only the writer of a filled one.
+    fn fill(&mut self, writer: WriterId, id: u64, out: &mut Out) {
+        let all = self.formers.iter().flat_map(|(_, entry)| &entry.state.gaps);
+        let known = all.filter(|(of, gap)| (*of, gap.id) == (writer, id));
+        for mut gap in known.map(|(_, gap)| gap.clone()).collect::<Vec<_>>() {
+            gap.is_filled = true;
+            self.take_gap(writer, &gap, out);
+        }
+    }
+
     /// Follow the writers of the keys of an earlier stage.
     fn take_writer(&mut self, former: &Key, after: i64, progress: &Progress, out: &mut Out) {
         let Some(known) = self.formers.get(former) else {
@@ -446,6 +456,10 @@ impl Operator for KeyWriters {
         match &progress.news {
             News::Gap(gap) if matches!(gap.scope, Scope::Key(_) | Scope::Device(_)) => {
                 self.take_gap(writer, gap, out);
+            }
+            News::Gap(gap) if gap.is_filled => {
+                self.fill(writer, gap.id, out);
+                out.progress(progress);
             }
             News::Writes(former, after) => self.take_writer(former, *after, &progress, out),
             _ => out.progress(progress),

@@ -83,7 +83,7 @@ def test_the_delays_of_hysteresis_agree_with_the_oracle(check) -> None:
     check("alarms")
 
 
-@pytest.mark.seeds([11, 81, 197, 214, 244, 299], new=200)
+@pytest.mark.seeds([11, 81, 197, 214, 244, 299, 420], new=200)
 def test_customers_totals_so_far_and_shifts_agree_with_the_oracle(check) -> None:
     check("billing")
 
