@@ -65,6 +65,7 @@ mod repairs;
 mod revise;
 mod routes;
 mod run;
+mod running;
 mod savepoint;
 mod sides;
 mod spans;

@@ -84,6 +84,9 @@ pub struct Record {
     pub result: u64,
     /// See `Extra::is_provisional`.
     pub is_provisional: bool,
+    /// Whether it changes a running state, and leaves its results to a repair. See `operator/running.rs`.
+    #[serde(skip)]
+    pub is_muted: bool,
 }
 
 /// What a function of `key_by` does with an item.
@@ -180,6 +183,7 @@ impl Item {
                 result => digest(&[&event.local_route(), &event.producer, &result.to_be_bytes()]),
             },
             is_provisional: event.is_provisional,
+            is_muted: false,
         })
     }
 

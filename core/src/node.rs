@@ -239,7 +239,7 @@ impl Node {
                 spec.name
             ));
         }
-        let stages = spec.stages.iter().map(Stage::build);
+        let stages = (0..spec.stages.len()).map(|at| Stage::build(&spec.stages[at..]));
         let mut stages = stages.collect::<Result<Vec<_>, _>>()?;
         let known = |place: usize| {
             let unknown = || {
@@ -421,28 +421,27 @@ impl Node {
 }
 
 impl StageSpec {
-    /// Create its operator, if it is no callback.
-    fn run(&self) -> Result<(Run, Traits), BuildError> {
-        if self.kind == "foreign" {
-            return Ok((
-                Run::Foreign(self.function),
-                Traits::of_functions(&self.with),
-            ));
+    /// Create the operator of the first of some consecutive stages, if it is no callback.
+    fn run(stages: &[Self]) -> Result<(Run, Traits), BuildError> {
+        let own = &stages[0];
+        if own.kind == "foreign" {
+            return Ok((Run::Foreign(own.function), Traits::of_functions(&own.with)));
         }
-        let operator = operator::build(&self.kind, &self.with)?;
+        let operator = operator::running::wrap(operator::build(&own.kind, &own.with)?, stages);
         let traits = operator.traits();
         Ok((Run::Native(operator), traits))
     }
 
     /// Return the traits that the stage will have.
     pub fn traits(&self) -> Result<Traits, BuildError> {
-        Ok(self.run()?.1)
+        Ok(Self::run(std::slice::from_ref(self))?.1)
     }
 }
 
 impl Stage {
-    fn build(stage: &StageSpec) -> Result<Self, BuildError> {
-        let (mut run, traits) = stage.run()?;
+    /// Create the first of some consecutive stages.
+    fn build(stages: &[StageSpec]) -> Result<Self, BuildError> {
+        let (stage, (mut run, traits)) = (&stages[0], StageSpec::run(stages)?);
         let (gap_port, is_inbox) = match &mut run {
             Run::Native(operator) => (
                 (0..traits.ports.len()).find(|port| operator.state_gaps(*port).is_some()),
@@ -489,7 +488,7 @@ impl Stage {
     }
 
     /// Adjust the progress of a port, and return where it goes.
-    pub(crate) fn hop(&mut self, port: usize, progress: &mut Progress, out: &Out) -> Hop {
+    pub(crate) fn hop(&mut self, port: usize, progress: &mut Progress, out: &mut Out) -> Hop {
         if self.beat_at(port).is_none() {
             return Hop::Stop;
         }
@@ -516,6 +515,9 @@ impl Stage {
         if let News::Gap(gap) = &mut progress.news {
             if changes_keys {
                 self.traits.keying_of(port).adjust(gap);
+            }
+            if let Run::Native(operator) = &mut self.run {
+                operator.on_gap(progress.origin.writer(), gap, out);
             }
             if let Run::Native(operator) = &mut self.run
                 && let Some(gaps) = operator.state_gaps(port)

@@ -123,6 +123,21 @@ impl<'de> Deserialize<'de> for Value {
 }
 
 impl Value {
+    /// Let it refer to the routes of another graph, which has each at the index in a list.
+    pub(crate) fn reroute(&mut self, routes: &[Option<usize>]) {
+        match self {
+            Self::Encoded(_, route, _) | Self::Event(_, _, route) => {
+                let other = routes.get(*route as usize).copied().flatten();
+                *route = other.map_or(*route, |index| index as u32);
+            }
+            Self::List(values) => {
+                let values = Arc::make_mut(values).iter_mut();
+                values.for_each(|value| value.reroute(routes));
+            }
+            _ => {}
+        }
+    }
+
     /// Make a text.
     pub fn text(text: &str) -> Self {
         Self::Str(text.into())

@@ -52,6 +52,7 @@ mod revisions;
 mod route;
 mod rows;
 mod run;
+mod running;
 mod saved_state;
 mod savepoint;
 mod sealing;
@@ -202,6 +203,11 @@ mod meshfold_native {
     use crate::rows::{
         CreditRow, EdgeCounters, EdgeInfo, InputInfo, OperatorInfo, OutputInfo, ProducerInfo,
         StageInfo, StageTraits,
+    };
+    #[pymodule_export]
+    use crate::running::{
+        begin_tail, copy_keys, cut_running, end_tail, feed_tail, has_mixed_writers,
+        set_repair_edge, taint_running,
     };
     #[pymodule_export]
     use crate::saved_state::{

@@ -11,6 +11,7 @@ use std::sync::Mutex;
 use meshfold_core::event::Tag;
 use meshfold_core::gap::Scope;
 use meshfold_core::operator::batch_run::BATCH_PRODUCER;
+use meshfold_core::operator::invalid::FinalTimes;
 use meshfold_core::operator::reach::{Bounds, Memory, Order, Reach};
 use meshfold_core::operator::traits::Traits;
 use pyo3::exceptions::PyValueError;
@@ -23,9 +24,17 @@ use crate::reports::Gap;
 use crate::route::RouteBase;
 
 /// `key` with a full key, `device` with its name, or `all`.
-type Keys = (String, Option<String>);
+pub(crate) type Keys = (String, Option<String>);
+/// `FinalTimes`: that of the keys which are not listed, and by full key.
+pub(crate) type Times = (i64, HashMap<Option<String>, i64>);
 
-fn scope_of(keys: &Keys) -> PyResult<Scope> {
+pub(crate) fn times_of(times: FinalTimes) -> Times {
+    let listed = times.keys.into_iter();
+    let listed = listed.map(|(key, time)| (key.as_deref().map(Into::into), time));
+    (times.others, listed.collect())
+}
+
+pub(crate) fn scope_of(keys: &Keys) -> PyResult<Scope> {
     match (keys.0.as_str(), keys.1.as_deref()) {
         ("key", key) => Ok(Scope::Key(key.map(Into::into))),
         ("device", Some(device)) => Ok(Scope::Device(device.into())),
@@ -70,12 +79,9 @@ pub(crate) fn final_times(
     graph: &GraphBase,
     output: &Bound<'_, RouteBase>,
     keys: Keys,
-) -> PyResult<(i64, HashMap<Option<String>, i64>)> {
+) -> PyResult<Times> {
     let (route, scope) = (graph.index(output.py(), output)?, scope_of(&keys)?);
-    let times = graph.state().engine.final_times(route, &scope);
-    let listed = times.keys.into_iter();
-    let listed = listed.map(|(key, time)| (key.as_deref().map(Into::into), time));
-    Ok((times.others, listed.collect()))
+    Ok(times_of(graph.state().engine.final_times(route, &scope)))
 }
 
 /// Let the windows of an output begin after these times of their full keys. Returns those that are within a window.
@@ -202,6 +208,8 @@ pub(crate) struct StageReach {
     #[pyo3(get)]
     needs_order: bool,
     #[pyo3(get)]
+    running: usize,
+    #[pyo3(get)]
     retimes: bool,
     #[pyo3(get)]
     has_side_results: bool,
@@ -237,6 +245,7 @@ impl StageReach {
         let own = bounds.map_or(Memory::Nothing, |it| it.memory);
         let (memory, memory_ns) = match own {
             Memory::Nothing => ("nothing", 0),
+            Memory::All => ("all", 0),
             Memory::UntilPause { ns } => ("pause", ns),
             Memory::Neighbours {
                 has_values,
@@ -255,6 +264,7 @@ impl StageReach {
                 Order::Any => "any",
             },
             needs_order: bounds.is_some_and(|it| it.needs_order),
+            running: bounds.map_or(0, |it| it.running),
             retimes: traits.retimes(),
             tracks_writers: traits.tracks_writers,
             has_side_results: traits.has_side_results,

@@ -149,12 +149,15 @@ pub(crate) fn finalize_batch(
     py: Python<'_>,
     meta: &[u8],
     provisional: BTreeMap<u64, PyRef<'_, crate::event::Event>>,
+    keeps_origins: bool,
 ) -> PyResult<Vec<u8>> {
     let finalize = |event: &mut Event| {
         if let Some(stored) = provisional.get(&event.seq) {
             let extra = event.extra_mut();
             extra.revision = None;
-            extra.origin = stored.inner.origin.clone();
+            if keeps_origins {
+                extra.origin = stored.inner.origin.clone();
+            }
             extra.result = stored.inner.result;
         }
     };

@@ -10,7 +10,7 @@ pub(super) fn admitted(
     stage: &mut node::Stage,
     port: usize,
     mut batches: Vec<Batch>,
-    out: &Out,
+    out: &mut Out,
 ) -> Vec<Batch> {
     stage.received += batches.iter().map(Batch::len).sum::<usize>() as u64;
     let has_gaps = |batch: &Batch| match batch {

@@ -158,7 +158,7 @@ impl Engine {
         let node = self.nodes.get_mut(&at.0).filter(|_| self.has_watermarks)?;
         let mut progress = self.out.gap_of(Cause::DeadLetter, item);
         let hop =
-            (node.stages.get_mut(at.1)).map(|stage| stage.hop(at.2, &mut progress, &self.out));
+            (node.stages.get_mut(at.1)).map(|stage| stage.hop(at.2, &mut progress, &mut self.out));
         (hop != Some(Hop::Stop)).then_some(Batch::Mark(Mark { row, progress }))
     }
 
@@ -174,7 +174,7 @@ impl Engine {
             operator.on_table_gap(progress.origin.writer(), gap, &mut self.out);
         }
         while let Some(at) = node.stages.get_mut(stage) {
-            match at.hop(port, &mut progress, &self.out) {
+            match at.hop(port, &mut progress, &mut self.out) {
                 Hop::Next => (stage, port) = (stage + 1, 0),
                 Hop::Stop => return,
                 Hop::Sides => return self.pass_to_sides(id, &progress),

@@ -246,7 +246,7 @@ impl Engine {
     }
 
     /// Like `final_on`, for the items that enter a port.
-    fn final_at(
+    pub(super) fn final_at(
         &mut self,
         (id, stage): StagePlace,
         port: usize,

@@ -368,7 +368,7 @@ impl Engine {
     ) {
         while let Some(node) = self.nodes.get_mut(&id) {
             if let Some(at) = node.stages.get_mut(stage) {
-                batches = admitted(at, port, batches, &self.out);
+                batches = admitted(at, port, batches, &mut self.out);
             } else if node.sink == Sink::Host {
                 for batch in &mut batches {
                     if let Batch::Items(items) = batch {

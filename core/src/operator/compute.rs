@@ -5,6 +5,7 @@ use serde_json::Value as Config;
 
 use super::fold::{Aggregate, Fold, Missing};
 use super::keyed::{Keyed, keys_default};
+use super::running::{Copying, same_kind};
 use super::trail::Trail;
 use super::traits::{Drops, Expiry, Flow, GapEffect, Keeps, Keying, Traits, Updates, Use, Values};
 use super::{BuildError, Chunk, Column, Item, Operator, Out, Ran, StateGaps, Table, config};
@@ -420,6 +421,14 @@ impl Operator for Rolling {
         }
         chunk.values = results;
         Ran::Done(chunk)
+    }
+
+    fn copy_key(&mut self, from: &dyn Operator, copying: &Copying<'_>) {
+        if let Some(from) = same_kind::<Self>(from)
+            && let Some(state) = self.keys.copy_key(&from.keys, copying.key)
+        {
+            state.fold.reroute(copying.routes);
+        }
     }
 
     fn forget(&mut self, key: &FullKey, _out: &mut Out) {

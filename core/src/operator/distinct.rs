@@ -4,6 +4,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
+use super::running::{Copying, same_kind};
 use super::traits::{Drops, Expiry, Flow, GapEffect, Keeps, Traits, Updates, Use, Values};
 use super::{BuildError, Chunk, Item, Operator, Out, Ran, StateGaps, Table, config};
 use crate::key::FullKey;
@@ -83,6 +84,14 @@ impl Operator for Distinct {
         }
         chunk.keep(picks);
         Ran::Done(chunk)
+    }
+
+    fn copy_key(&mut self, from: &dyn Operator, copying: &Copying<'_>) {
+        if let Some(from) = same_kind::<Self>(from)
+            && let Some(Some(last)) = self.last.copy_key(&from.last, copying.key)
+        {
+            last.reroute(copying.routes);
+        }
     }
 
     fn forget(&mut self, key: &FullKey, _out: &mut Out) {

@@ -7,6 +7,7 @@ use serde_json::Value as Config;
 
 use super::keyed::{Key, Keyed, keys_default};
 use super::reach::Reach;
+use super::running::{Copying, same_kind};
 use super::traits::{Expiry, Flow, Traits};
 use super::watermark::{self, Beat, Clock, TimeSettings, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
@@ -76,7 +77,11 @@ impl Expiring {
     }
 
     fn delete_expired(&mut self, out: &mut Out) {
-        while let Some((key, scheduled)) = self.watermarks.take_due() {
+        out.expired.clear();
+        // Only the live stage knows whether the origins of a key have passed its expiry.
+        while out.batch.is_none()
+            && let Some((key, scheduled)) = self.watermarks.take_due()
+        {
             let last = self.last.get(&key).map_or(i64::MIN, |entry| entry.state);
             let due = last.saturating_add(self.ns);
             // Taking the key at its present time records whether that is in a gap.
@@ -88,6 +93,7 @@ impl Expiring {
                 if !self.watermarks.has_given_up(&key, due) {
                     self.watermarks.forget(&key);
                 }
+                out.expired.push((key, due));
             }
         }
         self.watermarks.pass_on(out);
@@ -122,6 +128,19 @@ impl Operator for Expiring {
 
     fn correct(&mut self, item: Item, is_withdrawn: bool, out: &mut Out) {
         self.stage.correct(item, is_withdrawn, out);
+    }
+
+    fn decides(&self, item: &Item) -> bool {
+        self.stage.decides(item)
+    }
+
+    fn copy_key(&mut self, from: &dyn Operator, copying: &Copying<'_>) {
+        if let Some(from) = same_kind::<Self>(from) {
+            self.stage.copy_key(from.stage.as_ref(), copying);
+            if let Some(last) = self.last.copy_key(&from.last, copying.key) {
+                (self.watermarks).schedule(copying.key, last.saturating_add(self.ns));
+            }
+        }
     }
 
     fn waiting_for(&self, now: i64) -> Vec<watermark::Waiting> {

@@ -245,6 +245,13 @@ impl State {
 }
 
 impl Fold {
+    /// See `Value::reroute`.
+    pub(super) fn reroute(&mut self, routes: &[Option<usize>]) {
+        if let State::Positional(positional) = &mut self.0 {
+            (positional.values.iter_mut()).for_each(|(_, value)| value.reroute(routes));
+        }
+    }
+
     /// Add a number at the end. If there are then more than `most` numbers, remove the oldest. `most` must be the same
     /// in every call.
     pub fn push(&mut self, by: &Aggregate, number: Number, most: usize) {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
 use super::keyed::{Keyed, keys_default};
+use super::running::{Copying, same_kind};
 use super::traits::{Drops, Expiry, Flow, GapEffect, Keeps, Traits, Use, Values};
 use super::{BuildError, Item, Operator, Out, StateGaps, Table, config};
 use crate::expr::{Expr, Fault};
@@ -73,6 +74,12 @@ pub(super) fn number_of(of: &Expr, item: &Item) -> Result<Option<f64>, Fault> {
     Ok(Some(number).filter(|number| !number.is_nan()))
 }
 
+impl Hysteresis {
+    fn is_decisive(&self, number: f64) -> bool {
+        (number > self.low) == (number >= self.high)
+    }
+}
+
 impl Operator for Hysteresis {
     fn traits(&self) -> Traits {
         Traits {
@@ -93,10 +100,10 @@ impl Operator for Hysteresis {
             Ok(None) => return,
             Err(fault) => return out.fail(fault),
         };
+        let is_decisive = self.is_decisive(number);
         self.on.charge(&item.key, &item, out);
         let entry = self.on.touch(&item.key);
         self.gaps.check(&mut item);
-        let is_decisive = (number > self.low) == (number >= self.high);
         let is_tainted = item.taints & STATE_PARTIAL != 0;
         let is_partial = is_tainted || entry.state.is_partial;
         entry.state.is_partial = is_partial && !is_decisive;
@@ -119,6 +126,16 @@ impl Operator for Hysteresis {
         let mut item = item.with(Value::Bool(now));
         item.mark(std::mem::take(&mut entry.mark));
         out.emit(item);
+    }
+
+    fn decides(&self, item: &Item) -> bool {
+        matches!(number_of(&self.of, item), Ok(Some(number)) if self.is_decisive(number))
+    }
+
+    fn copy_key(&mut self, from: &dyn Operator, copying: &Copying<'_>) {
+        if let Some(from) = same_kind::<Self>(from) {
+            self.on.copy_key(&from.on, copying.key);
+        }
     }
 
     fn forget(&mut self, key: &FullKey, _out: &mut Out) {

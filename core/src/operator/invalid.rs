@@ -144,6 +144,10 @@ impl FinalTimes {
         }
     }
 
+    pub(crate) fn of(&self, key: &FullKey) -> i64 {
+        *self.keys.get(key).unwrap_or(&self.others)
+    }
+
     /// Return the time that holds for all keys.
     pub(crate) fn least(&self) -> i64 {
         self.keys.values().fold(self.others, |a, b| a.min(*b))
@@ -155,7 +159,7 @@ impl FinalTimes {
             self.keys.entry(key.clone()).or_insert(self.others);
         }
         for (key, time) in &mut self.keys {
-            *time = (*time).min(*other.keys.get(key).unwrap_or(&other.others));
+            *time = (*time).min(other.of(key));
         }
         self.others = self.others.min(other.others);
     }

@@ -354,6 +354,13 @@ impl<S: Clone> Keyed<S> {
         !self.lost.known.is_empty()
     }
 
+    /// Give a key the state that it has in another table, or none. Returns that.
+    pub(super) fn copy_key(&mut self, from: &Self, key: &Key) -> Option<&mut S> {
+        self.take(key);
+        let state = from.get(key)?.state.clone();
+        Some(&mut self.touch_or(key, || state).state)
+    }
+
     /// Remove a key that needs no state.
     pub(super) fn remove(&mut self, key: &Key) {
         if self.take(key).is_some_and(|entry| entry.mark != 0) {

@@ -60,6 +60,7 @@ pub(crate) mod progress_tracker;
 mod quorum;
 pub mod reach;
 mod resistor;
+pub mod running;
 pub(crate) mod saved;
 mod scatter;
 mod shadow;
@@ -136,7 +137,7 @@ pub enum Ran {
 }
 
 /// A stage that runs in the engine.
-pub trait Operator: Send {
+pub trait Operator: Send + std::any::Any {
     /// Describe the operator with its settings.
     fn traits(&self) -> Traits;
 
@@ -194,6 +195,9 @@ pub trait Operator: Send {
     /// Learn of a gap of that table, before it is recorded.
     fn on_table_gap(&mut self, _writer: WriterId, _gap: &Gap, _out: &mut Out) {}
 
+    /// Learn of a gap of any input.
+    fn on_gap(&mut self, _writer: WriterId, _gap: &Gap, _out: &mut Out) {}
+
     /// Return up to which times it will emit no further final result for some keys. If its results are repaired, it treats
     /// an item that could change one of those as late from now on. None if it has no watermarks that decide this.
     fn seal(&mut self, _scope: &Scope, _out: &Out) -> Option<FinalTimes> {
@@ -216,6 +220,19 @@ pub trait Operator: Send {
 
     /// Delete the state of a key, because it has expired. See `expiry.rs`.
     fn forget(&mut self, _key: &crate::key::FullKey, _out: &mut Out) {}
+
+    /// For `running.rs`: replace the state of a key by that in the same operator of a batch run.
+    fn copy_key(&mut self, _from: &dyn Operator, _copying: &running::Copying<'_>) {}
+
+    /// For `running.rs`: return whether the state after an item is the same whatever it was before.
+    fn decides(&self, _item: &Item) -> bool {
+        true
+    }
+
+    /// The operator as one with running state, if it is one.
+    fn running(&mut self) -> Option<&mut running::Running> {
+        None
+    }
 
     /// For `expiry.rs`: return the keys whose state an item uses.
     fn keys_of(&self, _port: usize, item: &Item) -> Vec<crate::key::FullKey> {
@@ -394,6 +411,10 @@ pub struct Out {
     pub(crate) gaps: Vec<(WriterId, Gap)>,
     pub(crate) invalid: Invalidations,
     pub(crate) batch: Option<Box<batch_run::BatchRun>>,
+    /// No repair can read the input that was stored up to this time.
+    pub(crate) repair_edge: Option<i64>,
+    /// The keys whose state the last call of a stage with `expire` has deleted, each with the time of its expiry.
+    pub(crate) expired: Vec<(crate::key::FullKey, i64)>,
 }
 
 /// The key and the time of a result.

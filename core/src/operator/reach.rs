@@ -27,6 +27,8 @@ pub struct Bounds {
     pub needs_order: bool,
     /// How many of its first ports have data. A further one has watermarks.
     pub ports: usize,
+    /// If it has running state: the number of stages that keep it, beginning with this one. See `running.rs`.
+    pub running: usize,
 }
 
 /// The part of a reach that the settings determine.
@@ -43,6 +45,8 @@ enum Span {
 pub enum Memory {
     /// None.
     Nothing,
+    /// The state of a key depends on all its items.
+    All,
     /// The state of a key begins anew after `ns` without an item.
     UntilPause { ns: i64 },
     /// A key has results for `silence` ns after its last item. With `has_values`, they depend on its last values.
@@ -71,6 +75,7 @@ impl Bounds {
             order: Order::Kept,
             needs_order: false,
             ports: usize::MAX,
+            running: 0,
         }
     }
 

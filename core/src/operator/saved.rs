@@ -72,7 +72,11 @@ pub(crate) fn save_layer(
     for table in operator.tables() {
         parts.push(table.save(extent, level)?);
     }
-    let added = parts.split_off(parts.len() - operator.traits().added_tables);
+    let traits = operator.traits();
+    let mut added = parts.split_off(parts.len() - traits.added_tables);
+    if level < FormatLevel::CORRECTIONS {
+        added.truncate(traits.added_tables - traits.level_5_tables);
+    }
     parts.extend(gaps.or((!added.is_empty()).then(Vec::new)));
     parts.extend(added);
     if extent == Extent::Whole && parts.iter().all(Vec::is_empty) {

@@ -7,15 +7,17 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::invalid::FinalTimes;
 use super::keyed::{Key, Keyed, keys_default};
 use super::producers::of_heaviest;
+use super::reach::{Bounds, Order, Reach};
 use super::sorted::Sorted;
-use super::traits::{Keeps, Traits, Updates, Values};
+use super::traits::{Dating, Keeps, Traits, Updates, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::window::ITEMS_DEFAULT;
 use super::{BuildError, Item, Lead, Operator, Out, Table, config, load, save};
 use crate::format_level::FormatLevel;
-use crate::gap::Cause;
+use crate::gap::{Cause, Scope};
 use crate::origin::Origin;
 use crate::progress::Progress;
 use crate::registry::{DropReason, STATE_EARLY, STATE_PARTIAL};
@@ -73,10 +75,12 @@ impl Sort {
             return out.drop(DropReason::Ahead, &item);
         };
         if time <= arrival.watermark.max(arrival.floor) {
-            self.state.late += 1;
             self.watermarks
                 .lose_item(Cause::Late, &key, &item, time, out);
-            out.drop(DropReason::Late, &item);
+            if self.watermarks.signal.loses_items() {
+                self.state.late += 1;
+                out.drop(DropReason::Late, &item);
+            }
         } else {
             self.watermarks.record_publication(&mut item, time, out);
             self.state.order += 1;
@@ -176,9 +180,16 @@ impl Sort {
 
 impl Operator for Sort {
     fn traits(&self) -> Traits {
+        let (dating, mut bounds) = (self.watermarks.clock.dating(), Bounds::near(0, 0));
+        bounds.order = Order::ByKey;
         Traits {
+            reach: if dating == Dating::Items {
+                Reach::Bounded(bounds)
+            } else {
+                Reach::Unbounded
+            },
             updates: Updates::Final,
-            dating: self.watermarks.clock.dating(),
+            dating,
             collects: true,
             ..Traits::on_event_time(Keeps::Sorted, Values::Input)
         }
@@ -186,6 +197,10 @@ impl Operator for Sort {
 
     fn lead(&mut self, lead: Lead) {
         self.watermarks.lead(lead);
+    }
+
+    fn seal(&mut self, scope: &Scope, out: &Out) -> Option<FinalTimes> {
+        Some(self.watermarks.seal(scope, out))
     }
 
     fn beat_of(&self, port: usize) -> Option<Beat> {

@@ -58,6 +58,8 @@ pub struct Traits {
     pub(crate) has_feedback: bool,
     /// How many of its last `Operator::tables` a state of format level 3 lacks.
     pub(crate) added_tables: usize,
+    /// How many of those a state of level 4 lacks, too.
+    pub(crate) level_5_tables: usize,
 }
 
 /// What a stage keeps of its input, and so how far in event time an item reaches. Durations are in ns.
@@ -232,6 +234,7 @@ impl Traits {
             has_side_results: false,
             has_feedback: false,
             added_tables: 0,
+            level_5_tables: 0,
         }
     }
 

@@ -15,6 +15,7 @@ use serde_json::Value as Config;
 use super::gaps::Source;
 use super::keyed::{Key, Keyed, keys_default};
 use super::reach::Reach;
+use super::running::{Copying, same_kind};
 use super::traits::{Drops, Flow, GapEffect, Keeps, Traits, Updates, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, UNKNOWN, Waiting, Watermarks};
 use super::{
@@ -80,6 +81,7 @@ pub(super) fn carry() -> Box<dyn Operator> {
 impl Operator for Carry {
     fn traits(&self) -> Traits {
         Traits {
+            reach: Reach::instant(),
             drops: Drops::Never,
             ..Traits::new(Keeps::All, Flow::Pass, GapEffect::Own, Values::Input)
         }
@@ -97,7 +99,15 @@ impl Operator for Carry {
         if let Some(entry) = self.taints.get(&item.key) {
             item.mark(entry.state);
         }
-        out.emit(item);
+        if !item.is_muted {
+            out.emit(item);
+        }
+    }
+
+    fn copy_key(&mut self, from: &dyn Operator, copying: &Copying<'_>) {
+        if let Some(from) = same_kind::<Self>(from) {
+            self.taints.copy_key(&from.taints, copying.key);
+        }
     }
 
     fn tables(&mut self) -> Vec<&mut dyn Table> {
@@ -365,6 +375,7 @@ impl Operator for WithTime {
             FEEDBACK if matches!(item.value, Value::Bool(true)) => {
                 self.evict(item.key.clone(), item.ingest, out);
             }
+            FEEDBACK if matches!(item.value, Value::Bool(false)) => {}
             FEEDBACK => {
                 self.watermarks.schedule(&item.key, item.time);
                 if !self.will_resume {
@@ -381,6 +392,13 @@ impl Operator for WithTime {
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
         self.watermarks.take_progress(port, progress, out);
         self.proceed(None, out);
+    }
+
+    fn copy_key(&mut self, _from: &dyn Operator, copying: &Copying<'_>) {
+        if self.gaps.expire < i64::MAX && copying.last > i64::MIN {
+            let due = copying.last.saturating_add(self.gaps.expire);
+            self.watermarks.schedule(copying.key, due);
+        }
     }
 
     fn on_end(&mut self, now: i64, out: &mut Out) {
@@ -444,7 +462,7 @@ impl Kind {
     const TAKEN: i64 = 0;
     /// The value is a result of the key, at the time.
     const RESULT: i64 = 1;
-    /// The key has no state any more.
+    /// The key has no state any more. An item up to the time would have found it.
     const FORGOTTEN: i64 = 2;
     /// The value is the message of a failure.
     const FAILED: i64 = 3;
@@ -461,7 +479,7 @@ struct Limit {
     keys_max: usize,
 }
 
-/// Its feedback has a key with the time at which it is due, or with the value true if it was evicted.
+/// Its feedback has a key with the time at which it is due, with the value true if it was evicted, or false if its state has ended.
 struct KeyResults {
     /// The latest item of each key that has a state, without its value, and with the taints of all its items.
     latest: Keyed<Option<Item>>,
@@ -475,7 +493,7 @@ pub(super) fn key_results(with: &Config) -> Result<Box<dyn Operator>, BuildError
 }
 
 impl KeyResults {
-    fn take_row(&mut self, row: &Value, item: &Item, out: &mut Out) -> Option<()> {
+    fn take_row(&mut self, row: &Value, is_last: bool, item: &Item, out: &mut Out) -> Option<()> {
         let Value::List(row) = row else {
             return None;
         };
@@ -492,10 +510,11 @@ impl KeyResults {
                 let entry = self.latest.touch(&key);
                 let taints = entry.state.as_ref().map_or(0, |latest| latest.taints);
                 let latest = entry.state.insert(item.clone().made());
-                latest.origin = Origin::LOCAL;
+                (latest.origin, latest.is_muted) = (Origin::LOCAL, false);
                 latest.mark(taints);
                 latest.mark(std::mem::take(&mut entry.mark));
             }
+            (Kind::RESULT, _) if item.is_muted => {}
             (Kind::RESULT, _) => {
                 let mut result = self.latest.get(&key)?.state.clone()?;
                 result.mark(item.taints & (STATE_EARLY | STATE_PARTIAL));
@@ -513,7 +532,14 @@ impl KeyResults {
                 due.time = *time;
                 out.side(FEEDBACK, due);
             }
-            (Kind::FORGOTTEN, _) => self.latest.remove(&key),
+            (Kind::FORGOTTEN, _) => {
+                self.latest.remove(&key);
+                if is_last && out.is_durable() {
+                    let mut ended = blank(key, Value::Bool(false), item.ingest);
+                    ended.time = *time;
+                    out.side(FEEDBACK, ended);
+                }
+            }
             (Kind::FAILED, Value::Str(why)) => out.fail(&**why),
             (Kind::TIMER_FAILED, Value::Str(why)) => {
                 // In a local graph, the timer is retried.
@@ -535,6 +561,7 @@ impl KeyResults {
 impl Operator for KeyResults {
     fn traits(&self) -> Traits {
         Traits {
+            reach: Reach::instant(),
             collects: true,
             ..Traits::new(Keeps::All, Flow::Pass, GapEffect::Own, Values::Input)
         }
@@ -545,10 +572,19 @@ impl Operator for KeyResults {
         let Value::List(rows) = std::mem::take(&mut item.value) else {
             return out.fail(WRONG);
         };
-        for row in rows.iter() {
-            if self.take_row(row, &item, out).is_none() {
+        for (at, row) in rows.iter().enumerate() {
+            if self
+                .take_row(row, at + 1 == rows.len(), &item, out)
+                .is_none()
+            {
                 out.fail(WRONG);
             }
+        }
+    }
+
+    fn copy_key(&mut self, from: &dyn Operator, copying: &Copying<'_>) {
+        if let Some(from) = same_kind::<Self>(from) {
+            self.latest.copy_key(&from.latest, copying.key);
         }
     }
 

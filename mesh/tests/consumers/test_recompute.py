@@ -415,7 +415,7 @@ def test_a_session_that_overlaps_a_final_one_is_tainted_and_reported(start, repa
 def test_a_late_item_is_a_gap_only_for_the_outputs_that_are_not_repaired(start):
     def build(graph):
         KINDS["tumbling"](graph)
-        graph.pipe(OUT).scan(SUM).into(OTHER)
+        graph.pipe(OUT).scan(SUM, keys_max=9).into(OTHER)
 
     run = start(build)
     for second in (1, 25, 5, 45):
@@ -428,8 +428,11 @@ def test_a_late_item_is_a_gap_only_for_the_outputs_that_are_not_repaired(start):
 @pytest.mark.parametrize(
     ("stages", "outcome"),
     [
-        (lambda p: p.scan(SUM), "marked"),
-        (lambda p: p.scan(max, 0.0), "marked"),
+        (lambda p: p.scan(SUM), "recomputed"),
+        (lambda p: p.scan(max, 0.0, out_of_orderness="1s"), "recomputed"),
+        (lambda p: p.scan(SUM, keys_max=9), "marked"),
+        (lambda p: p.scan(max, 0.0, keys_max=9), "marked"),
+        (lambda p: p.take(9), "marked"),
         (lambda p: p.silent_after("1m"), "marked"),
         (lambda p: p.join_latest(RIGHT, combine=PAIR), "marked"),
         (lambda p: p.lookup_join(RIGHT, PAIR, versioned=False), "marked"),

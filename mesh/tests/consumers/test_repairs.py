@@ -283,7 +283,7 @@ async def test_a_price_applies_again_if_another_with_its_time_is_withdrawn(
     assert await shop.rows(books) == {20: 20, 30: 200}
 
 
-async def test_a_withdrawn_price_taints_the_later_totals_of_a_scan(simulated_mesh: SimulatedMesh) -> None:
+async def test_a_withdrawn_price_corrects_the_later_totals_of_a_scan(simulated_mesh: SimulatedMesh) -> None:
     shop = Shop(simulated_mesh)
 
     def declare(node: mf.Node) -> None:
@@ -298,7 +298,7 @@ async def test_a_withdrawn_price_taints_the_later_totals_of_a_scan(simulated_mes
 
     await shop.sell(till, (40, 1))
 
-    assert await shop.rows(books) == {10: 2, 30: (11, "partial"), 40: (13, "partial")}
+    assert await shop.rows(books) == {10: 2, 30: 4, 40: 6}
 
 
 async def test_a_redriven_dead_letter_corrects_its_window(simulated_mesh: SimulatedMesh) -> None:
@@ -447,7 +447,8 @@ async def test_the_gap_of_a_repaired_value_ends_in_all_partitions_and_stays_ende
 
 
 def running_totals(route=SALES, into=ROLLUPS, name="totals") -> App:
-    return app_of(lambda node: node.pipe(route).scan(mf.sum_()).into(into, name=name))
+    """No repair recomputes these totals, because the stage may evict keys."""
+    return app_of(lambda node: node.pipe(route).scan(mf.sum_(), keys_max=99).into(into, name=name))
 
 
 async def totals_of(node: mf.Node, route=ROLLUPS) -> list[tuple[int, bool]]:
@@ -510,7 +511,7 @@ async def test_a_withdrawal_taints_the_totals_that_wait_in_a_lookup(simulated_me
     shop = Shop(simulated_mesh)
 
     def declare(node: mf.Node) -> None:
-        counts = node.pipe(SALES).scan(mf.sum_())
+        counts = node.pipe(SALES).scan(mf.sum_(), keys_max=99)
         costs = counts.lookup_join(PRICES, lambda count, price: count * price, missing="wait", wait="1d")
         costs.into(ROLLUPS, name="costs")
 

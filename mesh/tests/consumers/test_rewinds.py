@@ -40,7 +40,8 @@ def build(graph: mf.Graph, numbers: mf.Route[int] = NUMBERS, width: str = "4s") 
     # Without `late`, a replay would count the late readings.
     graph.pipe(numbers).tumbling_window(width, aggregate=mf.sum_(), late=LATE).map(int).into(SUMS)
     graph.pipe(SUMS).hysteresis(low=40, high=120).into(ALARMS)
-    graph.pipe(numbers).scan(slow_sum, 0).into(RESULTS)
+    # Behind `take`, no repair sorts them into the totals.
+    graph.pipe(numbers).scan(slow_sum, 0).take(10**6).into(RESULTS)
     graph.pipe(numbers).map(abs).into(COPIES)
 
 

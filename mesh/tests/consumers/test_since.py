@@ -59,14 +59,17 @@ async def test_earlier_events_only_build_state(
     await plant.workers(declare)
     await plant.has([5, 15])
     await mesh.advance(3)
+    assert sorted((await plant.source.history(RESULTS)).values) == [7, 15]
     # Once they have caught up, a late upload is an event like any other.
     await publish(plant, 3)
     await plant.has([5, 15, 18])
     await mesh.advance(1)
     assert handled == copied == [4, 8, 3]
-    assert not await state_taints(plant)
+    assert "STATE_PARTIAL" not in await state_taints(plant)
+    assert sorted((await plant.source.history(RESULTS)).values) == [10, 18]
     await mesh.command(f"consumer rewind sums --since {SINCE.isoformat()} --yes")
-    await plant.has([5, 15, 18, 5, 15])
+    await mesh.advance(10)
+    assert sorted((await plant.source.history(RESULTS)).values) == [10, 18]
 
 
 async def test_expired_input_taints_the_results_also_after_a_crash(simulated_mesh: SimulatedMesh) -> None:

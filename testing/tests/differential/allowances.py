@@ -23,7 +23,7 @@ from testing.tests.differential.losses import (
 )
 from testing.tests.differential.oracle import Row, Stage, results
 from testing.tests.differential.outputs import BILLS_COPY, REPLAY, Output
-from testing.tests.differential.pipelines import TIME_WINDOWS, TIMERS
+from testing.tests.differential.pipelines import RUNNING, TIME_WINDOWS, TIMERS
 from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Fault, Plan, Reading
 
 _EVERYWHERE: Final = Span(None, -inf, inf)
@@ -142,12 +142,38 @@ def _refilled(plan: Plan) -> Iterator[Span]:
                 yield from (Span(None, own.event_s, own.event_s + 1) for own in readings)
 
 
+def _overtaken(plan: Plan) -> Iterator[Span]:
+    """Yield the readings that are older than an earlier one of their device."""
+    for device in plan.clocks:
+        newest_s = -inf
+        for own in plan.readings(device):
+            if own.event_s < newest_s:
+                yield Span(device, own.event_s, own.event_s)
+            newest_s = max(newest_s, own.event_s)
+
+
+def _in_order_of_arrival(output: Output) -> list[Span]:
+    if all(stage.by_time for stage in output.stages if stage.kind in RUNNING):
+        return []
+    return [*affected(output.plan, output.stages, _overtaken(output.plan)), *_late(output)]
+
+
+def _with_wrong_clock(output: Output) -> list[Span]:
+    plan = output.plan
+    late = [*_overtaken(plan), *(Span(own.device, own.event_s, own.event_s) for own in plan.late)]
+    spans = [own for own in late if plan.clocks[own.device or ""] in ("wrong date", "ahead")]
+    spans += gaps(plan) if plan.loss == "step clock" else ()
+    return affected(plan, output.stages, spans) if output.has(*RUNNING) else []
+
+
 def _late(output: Output) -> list[Span]:
     """Return the rows that may be final before all their input is there, in its last version."""
     plan = output.plan
     is_replayed = output.name == REPLAY or plan.edit is not None
     # A version of a table applies to all later readings.
     spans = [Span(own.device, own.event_s, inf if own.side == 2 else own.event_s) for own in plan.late]
+    if any(stage.by_time for stage in output.stages):
+        spans += _overtaken(plan)
     if not is_replayed or _follows_store(output.stages):
         spans += _unannounced(plan, output.stages)
         spans += _refilled(plan) if output.name == REPLAY else ()
@@ -291,6 +317,18 @@ ALLOWANCES: Final = (
         "behind unbounded state, late input and corrections are a gap, and taint the results",
         (*_MARKED, Flaw.TAINTED, Flaw.GAP),
         _unrepaired,
+    ),
+    Allowance(
+        "limit",
+        "running state that is not repaired takes a late reading as it arrives, and taints its results",
+        (Flaw.OUT_OF_ORDER,),
+        _in_order_of_arrival,
+    ),
+    Allowance(
+        "limit",
+        "so does any running state after a date in the future, or a clock that is set back",
+        (*_UNMARKED, Flaw.OUT_OF_ORDER, Flaw.TAINTED, Flaw.GAP),
+        _with_wrong_clock,
     ),
     Allowance("limit", "a repair marks its results", (Flaw.RECOMPUTED,), _with_repairs),
     Allowance(

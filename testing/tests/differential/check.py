@@ -15,7 +15,7 @@ from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.outcome import Outcome
 from testing.tests.differential.outputs import REPLAY, Output, consumer_name
-from testing.tests.differential.plan import Plan, Reading, draw_plan
+from testing.tests.differential.plan import Correction, Plan, Reading, draw_plan
 
 COMMAND: Final = "python -m testing.tests.differential"
 type Option = Literal["mesh", "rewinds", "edits", "alarms", "billing", "link"]
@@ -57,6 +57,8 @@ def _has_rows(plan: Plan) -> bool:
     for step in plan.steps:
         if isinstance(step, Reading):
             outcome.record(step, plan.time_ns(step.event_s))
+        elif isinstance(step, Correction):
+            outcome.correct(step, plan.time_ns(step.reading.event_s))
     names = (REPLAY, *map(consumer_name, range(len(plan.consumers))))
     return any(Comparison(outcome).compared(Output(plan, name)) for name in names)
 

@@ -318,6 +318,7 @@ class Task:
         if count and self._outcome.plan.loss != "dead letter":
             self._outcome.problems.append(f"{self.name}: {count} failures, such as {failures[0]}")
         self._take_gaps()
+        self._repairs.close()
         self._graph.close()
 
     def _take_gaps(self) -> dict[tuple[bytes, bytes, int], Gap]:
@@ -482,6 +483,7 @@ class Task:
         plan, snapshot = self._begun
         self._begun = None
         outcome = asyncio.run(repair(plan, snapshot))
+        assert self._repairs.restore(plan, outcome)
         self._repairs.end(plan, outcome)
         return [Report().gap(gap, source).encode() for source, gap in outcome.gaps]
 
@@ -548,6 +550,7 @@ class Task:
             not is_held and progress_interval(self._graph, self._announcer) is not None
         )
         before, after = self._take_progress(siblings) if has_news else ([], [])
+        self._repairs.record_checkpoint(has_report=has_news)
         entries = [entry._replace(report=report) for report in (*of_repair, *before)]
         if published := [e for e in events if self._since_ns is None or e.time >= self._since_ns]:
             entries.append(entry._replace(events=published))

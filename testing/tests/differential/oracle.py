@@ -54,6 +54,8 @@ class Stage:
     origin: str = ""
     update_every_s: int = 0
     waits_for_writers: bool = False
+    #: whether it takes its rows in the order of their times, because its state is repaired
+    by_time: bool = False
 
     def __repr__(self) -> str:
         settings = (f"{name}={value}" for name, value in vars(self).items() if value and name != "kind")
@@ -103,6 +105,7 @@ def results(
     :param right: the second input of its joins
     """
     for stage in stages:
+        rows = sorted(rows, key=lambda row: row.time) if stage.by_time else rows
         if stage.kind == "key_by":
             rows = [_regrouped(stage, row) for row in rows]
         elif stage.kind == "map":

@@ -43,20 +43,21 @@ class Outcome:
     listed: list[tuple[Row | None, Row | None]] = field(default_factory=list[tuple[Row | None, Row | None]])
     #: what else is wrong
     problems: list[str] = field(default_factory=list[str])
+    _places: dict[int, int] = field(default_factory=dict[int, int])
 
     def record(self, reading: Reading, time_ns: int) -> None:
         device = reading.device if self.plan.layout == "fleet" else None
+        self._places.setdefault(id(reading), len(self._places))
         self.recorded.append((reading, Row(device, reading.key, time_ns, float(reading.value))))
 
     def correct(self, correction: Correction, time_ns: int) -> None:
-        """A replacement takes its place in the order of publication, like a new reading."""
-        self.recorded = [pair for pair in self.recorded if pair[0] is not correction.reading]
+        """A replacement has the place of its first version in the order of publication."""
+        reading = correction.reading
+        self.recorded = [pair for pair in self.recorded if pair[0] is not reading]
         if correction.value is not None:
-            self.record(correction.reading, time_ns)
-            self.recorded[-1] = (
-                correction.reading,
-                self.recorded[-1][1]._replace(value=float(correction.value)),
-            )
+            self.record(reading, time_ns)
+            self.recorded[-1] = reading, self.recorded[-1][1]._replace(value=float(correction.value))
+            self.recorded.sort(key=lambda pair: self._places[id(pair[0])])
 
     def content(self, name: str) -> list[mf.Event[Any]]:
         """Return the newest version of each final result of a consumer, unless that is a withdrawal."""

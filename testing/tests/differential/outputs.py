@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple
 
 from testing.tests.differential.oracle import Stage
-from testing.tests.differential.pipelines import is_repaired
+from testing.tests.differential.pipelines import as_computed, is_repaired
 from testing.tests.differential.plan import CLOSED, COPY, Plan
 
 #: The name of the consumer that starts after the last event, and has all stages without routes between them.
@@ -31,7 +31,10 @@ class Output(NamedTuple):
 
     @property
     def stages(self) -> list[Stage]:
-        return [stage for consumer in self.plan.consumers[: self._count] for stage in consumer.stages]
+        groups = [consumer.stages for consumer in self.plan.consumers[: self._count]]
+        if len(self.chain) == 1:
+            return as_computed([stage for stages in groups for stage in stages])
+        return [stage for stages in groups for stage in as_computed(stages)]
 
     @property
     def chain(self) -> list[str]:

@@ -21,8 +21,10 @@ _BY_TIME: Final = ("expiring_scan", "tours", "debounce", "throttle", "sample", "
 KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *BY_ORDER, *_BY_TIME)
 #: `hysteresis` with delays. It is drawn only on request, so that the other seeds keep their pipelines.
 ALARM: Final = "alarm"
-#: The stages whose state has no bound in time, so that their results are tainted instead of repaired.
-_UNBOUNDED: Final = (*BY_ORDER, *_SORTED, "expiring_scan", "tours", "buckets", ALARM)
+#: The stages whose state a repair restores, unless they sort their input themselves.
+RUNNING: Final = ("scan", "expiring_scan", "distinct", "hysteresis")
+#: Those whose results are tainted instead of repaired.
+_UNBOUNDED: Final = ("count_window", "take", "sorted_tours", "tours", "buckets", ALARM)
 #: The stages that can fire early.
 TIMERS: Final = (
     *("session", "buckets", "tours", "sorted_tours", "debounce", "sample", "coalesce_latest"),
@@ -146,16 +148,21 @@ def _draw_memory(dice: Random, stage: Stage, stream: Stream) -> Stage:
 
 
 def is_repaired(stages: Sequence[Stage]) -> bool:
-    """Return whether no stage has unbounded state, or paces what a waiting lookup releases in any order."""
+    """Return whether no stage has unbounded state, or needs the order of what a waiting lookup releases."""
     kinds = [stage.kind for stage in stages if stage.kind not in ("map", "filter", "key_by")]
     return not any(kind in _UNBOUNDED for kind in kinds) and not any(
-        first == "lookup" and second in _BY_TIME for first, second in pairwise(kinds)
+        first == "lookup" and second in (*_BY_TIME, *RUNNING) for first, second in pairwise(kinds)
     )
+
+
+def as_computed(stages: Sequence[Stage]) -> list[Stage]:
+    """Return the stages of one consumer with the order in which they take their rows."""
+    return [replace(own, by_time=own.kind in RUNNING and is_repaired(stages)) for own in stages]
 
 
 def is_unsorted(stage: Stage) -> bool:
     """Return whether a stage with unbounded state takes its input in the order of the store."""
-    return stage.kind in _UNBOUNDED and not stage.out_of_orderness_s
+    return stage.kind in (*_UNBOUNDED, *RUNNING) and not stage.out_of_orderness_s
 
 
 def needs_ascending_times(stages: Sequence[Stage]) -> bool:

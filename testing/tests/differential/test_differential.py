@@ -26,7 +26,7 @@ LINK_SEED = 12
 EXPECTED_FAILURES: dict[tuple[Option, ...], set[int]] = {
     (): {
         # Behind unbounded state, a timer has not waited for a reading.
-        *(28, 29, 77_222, 500_275, 500_586, 820_403, 4_200_484),
+        *(28, 29, 77_222, 500_275, 820_403, 4_200_484),
         # A device has lost readings of which no reader knows.
         *(103, 4_200_347),
     },

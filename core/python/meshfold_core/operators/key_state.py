@@ -236,10 +236,10 @@ class Process(Fold):
         else:
             self._set(key, (state.value, latest, state.timers))
 
-    def _forget(self, key: str | None, rows: list[_Row]) -> None:
+    def _forget(self, key: str | None, rows: list[_Row], expiry_ns: int = -_END) -> None:
         self._remove(key)
         self._retries.pop(key, None)
-        rows.append((_FORGOTTEN, key, 0, None))
+        rows.append((_FORGOTTEN, key, expiry_ns, None))
 
     def _due_of(self, key: str | None) -> int:
         """Return when a key's first timer is due, or else its expiry."""
@@ -255,7 +255,7 @@ class Process(Fold):
             if timers := self._states[key][2]:
                 self._fire(key, timers[0], watermark, rows)
             else:
-                self._forget(key, rows)
+                self._forget(key, rows, self._due_of(key))
 
     def _end(self, rows: list[_Row]) -> None:
         """Fire all current timers. New or failed timers are dropped, to avoid an endless loop."""

@@ -37,6 +37,7 @@ __all__ = (
     "Background",
     "Installed",
     "Operator",
+    "fold_at",
     "folds_of",
     "install",
     "installed_actors",
@@ -276,6 +277,14 @@ def folds_of(graph: GraphBase, number: int) -> list[Fold]:
     if not isinstance(installed, Installed):
         return []
     return [call for run in installed.functions for _, call in run if isinstance(call, Fold)]
+
+
+def fold_at(graph: GraphBase, number: int, stage: int) -> Fold:
+    """Return the stateful function of a stage of an installed operator."""
+    installed = notes(graph)[number]
+    assert isinstance(installed, Installed)
+    functions = installed.functions[installed.spec["stages"][stage]["function"]]
+    return next(call for _, call in functions if isinstance(call, Fold))
 
 
 def saved_routes_of(graph: GraphBase, installed: object) -> bytes:

@@ -3,7 +3,7 @@
 import copy
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
@@ -203,6 +203,14 @@ class Fold(ABC):
             self._undo.setdefault(key, before)
         if self._changed is not None:
             self._changed[key] = None
+
+    def copy_keys(self, source: Fold, keys: Iterable[str | None]) -> None:
+        """Give some keys the states that they have in another copy of the function."""
+        for key in keys:
+            if key in source._states:
+                self._set(key, source._states[key])
+            else:
+                self._remove(key)
 
     def savepoint(self, raised: dict[str, BaseException | None]) -> None:
         """Begin to record changes, so that `roll_back` can undo them.

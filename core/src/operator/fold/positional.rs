@@ -16,7 +16,7 @@ pub(super) struct Positional {
     /// The numbers that came before that value, if the aggregate has a size.
     older: Option<Sliding<Pick>>,
     /// The values that can still be a result, each with `arrived` at its arrival.
-    values: VecDeque<(u64, Value)>,
+    pub(super) values: VecDeque<(u64, Value)>,
     arrived: u64,
 }
 

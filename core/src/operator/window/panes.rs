@@ -566,7 +566,7 @@ fn reject(mut item: Item, reason: DropReason, out: &mut Out) {
     }
 }
 
-impl<S: Shape> Operator for Windowed<S> {
+impl<S: Shape + 'static> Operator for Windowed<S> {
     fn traits(&self) -> Traits {
         let (gap, has_meters) = (self.shape.gap() + 1, self.content.has_meters());
         let (keeps, updates) = match self.shape.frame().map(Frame::longest) {

@@ -1,10 +1,11 @@
 """`Keys` and `Range`: a selection of the events of a route."""
 
+from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 from meshfold_native import Event, Gap, split_key
 
-__all__ = ("ALL_KEYS", "FIRST_NS", "LAST_NS", "Keys", "Range", "joined_key", "key_text")
+__all__ = ("ALL_KEYS", "FIRST_NS", "LAST_NS", "FinalTimes", "Keys", "Range", "joined_key", "key_text")
 
 #: The times that stand for no limit.
 FIRST_NS: Final = -(2**63)
@@ -88,3 +89,25 @@ class Range(NamedTuple):
         """Return the smallest range that has both."""
         since_ns = min(self.since_ns, other.since_ns)
         return Range(self.keys.union(other.keys), since_ns, max(self.until_ns, other.until_ns))
+
+
+class FinalTimes(NamedTuple):
+    """The times up to which the live graph publishes no further results."""
+
+    others_ns: int
+    by_key: Mapping[str | None, int]
+
+    def of(self, key: str | None) -> int:
+        """Return that of a full key."""
+        return self.by_key.get(key, self.others_ns)
+
+    def least_of(self, keys: Keys) -> int:
+        """Return the time up to which the results of all these keys are final."""
+        if keys.scope == "key":
+            return self.of(keys.text)
+        return min([self.others_ns, *(ns for key, ns in self.by_key.items() if keys.has(key))])
+
+    @property
+    def latest_ns(self) -> int:
+        """That of the most advanced key."""
+        return max([self.others_ns, *self.by_key.values()])

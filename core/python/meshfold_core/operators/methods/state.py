@@ -82,7 +82,7 @@ class StateMethods[T, End = Any](PipelineBase[T, End]):
         :param expire: the state TTL in event time: delete the state of a key that has had no value for this
             long. In a stage with several inputs, an event of any of them counts. By default state never
             expires
-        :param out_of_orderness: see `process`. By default values are processed as they arrive
+        :param out_of_orderness: see `process`. By default no value waits for earlier ones
         :param keys_max: the maximum number of keys with a state; see `map`
         :raises WiringError: if `initial` cannot be copied, `keys_max` is below 1, or `initial` or
             `with_result` is given with an aggregate

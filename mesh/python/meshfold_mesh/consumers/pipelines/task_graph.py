@@ -205,6 +205,8 @@ class TaskGraph:
         elif past.version != task.wiring.program:
             past.kept_ns = max(past.kept_ns, next_ns)
             self.is_edited = True
+        if repairs.is_new and self.head.stored_ns:
+            past.state_ns = LAST_NS
         start = self.spec.start
         if repairs.is_new and start is not None and start.position.event_time_ns is not None:
             past.start_ns = min(start.position.event_time_ns, now_ns if newest_ns is not None else LAST_NS)
@@ -254,6 +256,7 @@ class TaskGraph:
     def close(self) -> None:
         """End the task and its graph. It may take long if the task `has_workers`."""
         self.task.stop()
+        self.repairs.close()
         self.graph.problems.close()
         self.graph.close()
 
@@ -344,6 +347,7 @@ class TaskGraph:
             if offset is not None:
                 progress.record_inputs(offset.first_keys.keys())
             with_reports = outputs if self._awaits_repair else progress.around(outputs)
+            self.repairs.record_checkpoint(has_report=len(with_reports) > len(outputs))
             outputs = outputs if self.replay.is_silent else with_reports
         outputs = [*gaps, *self.recorder.take_reports(), *outputs]
         if repeats is not None:

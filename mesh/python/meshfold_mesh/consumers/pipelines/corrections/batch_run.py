@@ -82,6 +82,9 @@ class BatchRun:
         self._is_slow = False
         self._routes: list[Route[Any]] = []
         self.results: Final[list[Event[Any]]] = []
+        #: once it has finished: the full keys that have had further results
+        self.later_keys: Final[set[str | None]] = set()
+        self._has_finished = False
         #: the time of the latest result, also among those that it does not keep
         self.newest_ns = FIRST_NS
         #: the inputs for which a function has raised, and why
@@ -111,6 +114,9 @@ class BatchRun:
         return reach
 
     def _keep(self, result: Event[Any]) -> None:
+        if self._has_finished:
+            self.later_keys.add(key_text(result))
+            return
         self.newest_ns = max(self.newest_ns, result.time)
         if self._wanted.has(key_text(result), result.time):
             self.results.append(result)
@@ -217,6 +223,7 @@ class BatchRun:
                 fix="fix the cause, or give the actor a policy that skips the event",
                 item=self.reach.output.text,
             )
+        self._has_finished = True
         before, _ = take_progress(self.graph, self._announcer, [])
         return [gap for report in before for gap in report_gaps(report) if gap.cause != _OUTAGE]
 

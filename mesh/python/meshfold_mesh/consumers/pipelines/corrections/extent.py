@@ -1,6 +1,6 @@
 """`Extent`: how far results reach back into the input, and how far a cause reaches into the results.
 
-For sessions, meters and empty windows, the items that a batch run has shown their stages decide that.
+For sessions, meters, empty windows and running state, the items that a batch run has shown them decide that.
 Those items are only right where the input of the run was complete. But an answer depends only on the
 items within it, so it is right if the run has covered it.
 """
@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.pipelines.corrections.heads import Heads
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach, Source, Step
 from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Keys, Range
 from meshfold_native import observed_items
@@ -43,6 +44,8 @@ class Needs:
     lookups: dict[Step, Range] = field(default_factory=dict[Step, Range])
     #: the earliest item that each stage needs
     since_ns: dict[Step, int] = field(default_factory=dict[Step, int])
+    #: the items of the stages with running state, without those that only lead to their state
+    states: dict[Step, list[Range]] = field(default_factory=dict[Step, list[Range]])
     #: the latest result that a stage must have, even if it is an empty window
     until_ns: int = FIRST_NS
 
@@ -52,10 +55,16 @@ class Extent:
 
     :param graph: a batch run that has ended. Without it, the answers follow only from the settings
     :param is_whole: whether that has begun with the first stored event
+    :param heads: those of `Reach.running`. The effect of a cause ends where a state is restored
     """
 
-    def __init__(self, reach: Reach, graph: Graph | None = None, *, is_whole: bool = False) -> None:
+    def __init__(
+        self, reach: Reach, graph: Graph | None = None, *, is_whole: bool = False, heads: Sequence[Heads] = ()
+    ) -> None:
         self._reach = reach
+        self._heads = dict(zip(reach.running, heads, strict=False))
+        #: after `end`: the time of the last item of each of those stages that the cause affects
+        self.entering_ns: dict[Step, int] = {}
         self._is_whole = is_whole
         self._seen: dict[Step, dict[str | None, list[_Series]]] = {}
         for step in reach.steps:
@@ -67,7 +76,27 @@ class Extent:
     @property
     def keys(self) -> set[str | None]:
         """The keys of the stages whose reach depends on the data."""
-        return {key for step, seen in self._seen.items() if step.has_memory for key in seen}
+        known = {key for heads in self._heads.values() for key in heads.by_key}
+        return known | {key for step, seen in self._seen.items() if step.has_memory for key in seen}
+
+    def _running_keys(self, step: Step, items: Range) -> set[str | None]:
+        """Return the keys of a stage with running state that have, or have had, one of some items."""
+        if items.keys.scope == "key":
+            return {items.keys.text}
+        heads = self._heads[step].of(items.keys) if step in self._heads else ()
+        seen = self._seen.get(step, {}).items()
+        return {key for key, head in heads if head.last_ns >= items.since_ns} | {
+            key for key, (series,) in seen if series.last_ns >= items.since_ns and items.keys.has(key)
+        }
+
+    def restorable(self, step: Step, needs: Needs) -> list[str | None]:
+        """Return the keys whose state the run has computed as far as the live graph."""
+        return [
+            key
+            for items in needs.states.get(step, ())
+            for key in self._running_keys(step, items)
+            if self._heads[step].last_of(key) <= items.until_ns
+        ]
 
     def has_missed(self, lookup: Step, items: Range) -> bool:
         """Return whether one of the items of a lookup has found no version up to its time."""
@@ -95,9 +124,12 @@ class Extent:
             return
         stage = source.stage
         since_ns, until_ns = stage.needs(results.since_ns, results.until_ns)
-        if source.has_memory and source in self._seen:
+        if stage.running:
+            needs.states.setdefault(source, []).append(results)
+            since_ns = self._state_start(source, results)
+        elif source.has_memory and source in self._seen:
             since_ns = self._first_needed(source, Range(results.keys, since_ns, until_ns))
-        if stage.memory_ns:
+        if stage.memory_ns and not stage.running:
             needs.until_ns = max(needs.until_ns, results.until_ns)
         if source.tables:
             needs.lookups[source] = results.union(needs.lookups.get(source, results))
@@ -108,6 +140,28 @@ class Extent:
         for port, own in source.streams():
             keys = Keys(*stage.keys_before(port, results.keys))
             self._add_needs(own, Range(keys, since_ns, until_ns), needs)
+
+    def _state_start(self, step: Step, items: Range) -> int:
+        """Return the time of the first item that decides the running state before these."""
+        memory = step.stage.memory
+        since_ns = items.since_ns
+        if memory == "all":
+            return FIRST_NS
+        first_ns = since_ns - step.stage.memory_ns
+        for key in self._running_keys(step, items) if step in self._seen else ():
+            times = self._seen[step].get(key, [_UNSEEN])[0].times
+            place = bisect_left(times, since_ns)
+            if memory == "pause":
+                own_ns = _chain_start([*times[:place], since_ns], place, items, step.stage.memory_ns)
+            elif place:
+                own_ns = times[place - 1]
+            elif step in self._heads and items.keys.scope != "key":
+                # One new key must not make it read all events of the others.
+                own_ns = self._heads[step].first_of(key)
+            else:
+                own_ns = FIRST_NS
+            first_ns = min(first_ns, own_ns)
+        return max(first_ns, FIRST_NS)
 
     def _first_needed(self, step: Step, items: Range) -> int:
         """Return the time of the first item that decides the state of a stage for these."""
@@ -141,12 +195,34 @@ class Extent:
         stage = source.stage
         before = ((own, Keys(*stage.keys_before(port, keys))) for port, own in source.streams())
         last_ns = max((self._end(own, cause_ns, its, needs) for own, its in before), default=cause_ns)
-        if source.has_memory and source in self._seen and last_ns < LAST_NS:
-            # The run says nothing of the time before its input.
-            known_ns = max(last_ns, needs.since_ns.get(source, FIRST_NS) - 1)
+        # The run says nothing of the time before its input.
+        known_ns = max(last_ns, needs.since_ns.get(source, FIRST_NS) - 1)
+        if stage.running:
+            self.entering_ns[source] = max(last_ns, self.entering_ns.get(source, last_ns))
+            own_keys = self._running_keys(source, Range(keys, FIRST_NS, LAST_NS))
+            last_ns = max(
+                (self._state_end(source, key, last_ns, known_ns) for key in own_keys), default=last_ns
+            )
+        elif source.has_memory and source in self._seen and last_ns < LAST_NS:
             ends = (self._last_affected(source, own, last_ns, known_ns) for own in self._series(source, keys))
             last_ns = max(ends, default=last_ns)
         return stage.affects(last_ns, last_ns)[1]
+
+    def _state_end(self, step: Step, key: str | None, cause_ns: int, known_ns: int) -> int:
+        """Like `_last_affected`, for a key with running state."""
+        heads = self._heads.get(step)
+        restored_ns = LAST_NS if heads is None else cause_ns if heads.are_right else heads.last_of(key)
+        if step.stage.memory == "all":
+            return max(cause_ns, restored_ns)
+        if step not in self._seen:
+            return cause_ns
+        times = self._seen[step].get(key, [_UNSEEN])[0].times
+        place = bisect_right(times, known_ns)
+        if step.stage.memory == "pause":
+            end_ns = _chain_end(times, place, known_ns, step.stage.memory_ns) + step.stage.memory_ns
+        else:
+            end_ns = times[place] if place < len(times) else LAST_NS
+        return max(cause_ns, min(end_ns, restored_ns))
 
     def _last_affected(self, step: Step, series: _Series, cause_ns: int, known_ns: int) -> int:
         """Return the time of the last item whose results depend on the items up to `cause_ns`."""

@@ -18,7 +18,7 @@ import msgspec
 
 from meshfold_mesh.consumers.ranges import LAST_NS, Keys, Range
 
-__all__ = ("ERASED", "RANGES_MAX", "Invalid", "InvalidRanges")
+__all__ = ("ERASED", "RANGES_MAX", "SHARED_READ_MIN", "Invalid", "InvalidRanges")
 
 RANGES_MAX: Final = 1024
 #: The first and the longest wait between an invalidation and its repair.
@@ -52,6 +52,8 @@ class Invalid(msgspec.Struct, array_like=True, eq=False):
     attempts: int = 0
     #: Whether only a loss has caused it. That taints no result which the task has computed with the event.
     is_loss: bool = False
+    #: so many of the stages with running state before its output have the right state
+    right: int = 0
 
     def include(self, other: Invalid) -> None:
         """Extend it to another range of its output, which is open if and only if this one is."""
@@ -61,6 +63,7 @@ class Invalid(msgspec.Struct, array_like=True, eq=False):
         self.final_ns = min(self.final_ns, other.final_ns)
         self.attempts = min(self.attempts, other.attempts)
         self.is_loss &= other.is_loss
+        self.right = min(self.right, other.right)
         if other.producer == ERASED:
             self.producer = ERASED
         if other.state == "awaited":
@@ -170,14 +173,16 @@ class InvalidRanges:
             first.include(second)
             self._insert(first)
 
-    def covering(self, output: str) -> Callable[[str | None, int], Invalid | None]:
+    def covering(
+        self, output: str, *, with_taken: bool = True
+    ) -> Callable[[str | None, int], Invalid | None]:
         """Return a function that finds a range with a result of an output, by its full key and its time.
 
         An awaited range also has the later results of its keys, because they must not overtake it.
         """
         keyed = defaultdict[str | None, list[Invalid]](list)
         wide: list[Invalid] = []
-        for own in self:
+        for own in self if with_taken else self._untaken():
             if own.output == output:
                 keys = own.results.keys
                 (keyed[keys.text] if keys.scope == "key" else wide).append(own)
@@ -190,7 +195,7 @@ class InvalidRanges:
                     key, min(time_ns, own.results.until_ns) if own.state == "awaited" else time_ns
                 )
             )
-            return min(ranges, key=lambda own: own.is_loss, default=None)
+            return min(ranges, key=lambda own: (own.is_loss, own.right), default=None)
 
         return find
 
@@ -251,6 +256,13 @@ class InvalidRanges:
             own.attempts += 1
         self.taken = near
         return near
+
+    def put_back(self, ranges: Iterable[Invalid]) -> None:
+        """Leave some ranges of the present repair to a later one."""
+        for own in ranges:
+            self.taken.remove(own)
+            own.attempts -= 1
+            self._insert(own)
 
     def finish(self) -> None:
         """End the present repair. The caller adds what is left of its ranges."""

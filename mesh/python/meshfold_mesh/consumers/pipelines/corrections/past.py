@@ -29,6 +29,9 @@ class Past(msgspec.Struct, array_like=True):
     oldest: list[tuple[int, int]] = []
     #: Repairs may have looked up rows for earlier events, which the live lookups do not know.
     repaired_ns: int = FIRST_NS
+    #: Running state that has begun with input stored up to this time cannot be recomputed, because a function
+    #: has been edited since, or the task could not correct its results yet.
+    state_ns: int = FIRST_NS
 
     def record_time(self, time_ns: int, stored_ns: int) -> None:
         """Record the time of an event that was not stored before `stored_ns`."""
@@ -50,3 +53,4 @@ class Past(msgspec.Struct, array_like=True):
         self.start_ns = min(self.start_ns, since_ns)
         self.closed_ns = min(self.closed_ns, since_ns)
         self.kept_ns = min(self.kept_ns, since_ns)
+        self.state_ns = FIRST_NS

@@ -42,6 +42,22 @@ class Step:
     order: _Order = "any"
 
     @property
+    def place(self) -> tuple[int, int]:
+        """How the engine names it."""
+        return self.operator, self.number
+
+    @property
+    def accumulates(self) -> bool:
+        """Whether it has running state that depends on all items since it began."""
+        return bool(self.stage.running) and self.stage.memory != "values"
+
+    @property
+    def takes_input_order(self) -> bool:
+        """Whether its items come in the order of the input, because no earlier stage holds them."""
+        before = (own for _, own in self.streams() if isinstance(own, Step))
+        return all(own.stage.order == "kept" and own.takes_input_order for own in before)
+
+    @property
     def tables(self) -> list[Source]:
         """The sources of its table, if it is a lookup that uses versions."""
         return self.sources[1] if self.stage.memory in ("versions", "all_versions") else []
@@ -49,12 +65,12 @@ class Step:
     @property
     def has_memory(self) -> bool:
         """Whether its reach depends on the data."""
-        return self.stage.memory in ("pause", "values", "presence")
+        return self.stage.memory in ("all", "pause", "values", "presence")
 
     @property
     def is_unbounded(self) -> bool:
         """Whether a result may depend on all earlier items."""
-        return self.stage.kind == "unbounded" and not self.is_instant
+        return (self.stage.kind == "unbounded" and not self.is_instant) or bool(self.stage.running)
 
     def streams(self) -> Iterator[tuple[int, Source]]:
         """Iterate over its sources with their ports, except for the inputs that are its table."""
@@ -94,6 +110,12 @@ class Reach:
         )
         #: whether a window publishes its result so far
         self.has_updates: Final = steps.has_updates
+        #: the stages whose running state a repair restores. Each is behind those whose results it gets
+        self.running: Final = [
+            own for own in self.steps if own.stage.running and self.outcome == "recomputed"
+        ]
+        #: whether its results are such states, so that the last one of a key stands for the present
+        self.emits_states: Final = bool(self.running) and all(map(_emits_states, self.sources))
         #: whether a stage gives the items other times than the index knows
         self.retimes: Final = any(step.stage.retimes for step in self.steps)
         #: whether only the data can tell how far a cause reaches
@@ -104,7 +126,10 @@ class Reach:
         self.has_input_keys: Final = all(map(_has_input_keys, self.steps))
         #: the inputs whose events a stage with unbounded state takes in the order of the store
         self.unsorted_inputs: Final = frozenset(
-            route for step in self.steps if step.is_unbounded for route in _unsorted_inputs(step)
+            route
+            for step in self.steps
+            if step.is_unbounded and not self.running
+            for route in _unsorted_inputs(step)
         )
         #: whether several keys of such an input may have one state
         self.mixes_keys: Final = any(
@@ -137,6 +162,21 @@ class Reach:
             path.append(step)
             sources = [own for _, own in step.streams()]
         return None
+
+    def keys_at(self, step: Step, keys: Keys) -> Keys:
+        """Return the keys of a stage that keys of the output can depend on."""
+        return _union([own for source in self.sources if (own := _keys_before(source, step, keys))]) or keys
+
+    def keys_from(self, step: Step, keys: Keys) -> Keys:
+        """Return the keys of the output that keys of a stage can affect."""
+        return _union([own for source in self.sources if (own := _keys_behind(source, step, keys))]) or keys
+
+    def first_input_ns(self, item_ns: int) -> int:
+        """Return a time that precedes no input of the items and results from a time on."""
+        for step in reversed(self.steps):
+            is_known = not (step.stage.retimes or (step.has_memory and not step.stage.running))
+            item_ns = step.stage.needs(item_ns, item_ns)[0] if is_known else FIRST_NS
+        return item_ns
 
     def held_span(self, since_ns: int, until_ns: int) -> tuple[int, int]:
         """Widen some times by how long the stages behind unbounded state hold an item before its result."""
@@ -268,6 +308,15 @@ def _unsorted_inputs(source: Source) -> Iterator[Route[Any]]:
             yield from _unsorted_inputs(own)
 
 
+def _emits_states(source: Source) -> bool:
+    if not isinstance(source, Step) or source.stage.running:
+        return isinstance(source, Step)
+    is_instant = (
+        source.stage.order == "kept" and not source.has_memory and source.stage.affects(0, 0) == (0, 0)
+    )
+    return is_instant and any(_emits_states(own) for _, own in source.streams())
+
+
 def _is_behind_state(step: Step) -> bool:
     before = (own for _, own in step.streams() if isinstance(own, Step))
     return any(own.is_unbounded or _is_behind_state(own) for own in before)
@@ -280,16 +329,16 @@ def _union(selections: Sequence[Keys]) -> Keys | None:
     return joined
 
 
-def _keys_behind(source: Source, route: Route[Any], keys: Keys) -> Keys | None:
-    if not isinstance(source, Step):
+def _keys_behind(source: Source, route: Route[Any] | Step, keys: Keys) -> Keys | None:
+    if source is route or not isinstance(source, Step):
         return ALL_KEYS if source is None else keys if source == route else None
     entering = ((port, _keys_behind(own, route, keys)) for port, own in source.streams())
     behind = [Keys(*source.stage.keys_behind(port, own)) for port, own in entering if own is not None]
     return ALL_KEYS if behind and _shares_state(source) else _union(behind)
 
 
-def _keys_before(source: Source, route: Route[Any], keys: Keys) -> Keys | None:
-    if not isinstance(source, Step):
+def _keys_before(source: Source, route: Route[Any] | Step, keys: Keys) -> Keys | None:
+    if source is route or not isinstance(source, Step):
         return ALL_KEYS if source is None else keys if source == route else None
     keys = ALL_KEYS if _shares_state(source) else keys
     leaving = ((own, Keys(*source.stage.keys_before(port, keys))) for port, own in source.streams())
@@ -316,6 +365,6 @@ def _affected(source: Source, cause: Range, *, at_input: bool) -> tuple[int, int
     if source.is_instant:
         return _hull(times, cause)
     since_ns, until_ns = stage.affects(*_hull(times, cause))
-    if stage.memory in ("pause", "values") or any(isinstance(table, Step) for table in source.tables):
+    if stage.memory in ("all", "pause", "values") or any(isinstance(table, Step) for table in source.tables):
         return since_ns, LAST_NS
     return since_ns, min(until_ns + stage.memory_ns, LAST_NS)

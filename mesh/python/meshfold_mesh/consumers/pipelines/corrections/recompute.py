@@ -4,8 +4,8 @@ A run reads what the settings of the stages need. If its data shows that the res
 or that the effect of the cause has not ended, it is repeated with a longer range.
 """
 
-import contextlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import ExitStack, closing
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.model.event import Event
@@ -13,6 +13,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.corrections.batch_run import BatchRun, StoredInput
 from meshfold_mesh.consumers.pipelines.corrections.extent import Extent, Needs
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
+from meshfold_mesh.consumers.pipelines.corrections.running_states import RecomputedState, RunningStates
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.consumers.ranges import (
     ALL_KEYS,
@@ -23,7 +24,7 @@ from meshfold_mesh.consumers.ranges import (
     joined_key,
     key_text,
 )
-from meshfold_native import Gap, split_key
+from meshfold_native import Gap, cut_running, split_key
 
 __all__ = ("ReadInput", "Recomputed", "StoredInput", "covering", "recompute")
 
@@ -59,6 +60,8 @@ class Recomputed(NamedTuple):
     unsettled_keys: frozenset[str | None] | None
     #: `needed_since_ns` by input. A table is listed only if an item has found no version up to its time
     needed_since_of: dict[Route[Any], int]
+    #: for each stage in `Reach.running`, if the repair has `RunningStates`
+    states: Sequence[RecomputedState] = ()
 
 
 async def recompute(
@@ -68,16 +71,18 @@ async def recompute(
     cause_until_ns: int,
     read: ReadInput,
     keys: Collection[str | None] | None = None,
+    states: RunningStates | None = None,
 ) -> Recomputed:
     """Return the results of a range, for an output whose outcome is "recomputed".
 
     :param results: as from `Reach.affected`, or a part of that
     :param cause_until_ns: the last item time of the cause
     :param keys: if given, only these full keys of the output are wanted
+    :param states: gets the batch run, which has the running states
     :raises TooLarge: if a table has too many versions
     :raises WiringError: if a failure stops an actor
     """
-    return await _Recomputation(wiring, reach, results, cause_until_ns, read, keys).run()
+    return await _Recomputation(wiring, reach, results, cause_until_ns, read, keys, states).run()
 
 
 class _Recomputation:
@@ -89,7 +94,14 @@ class _Recomputation:
         cause_until_ns: int,
         read: ReadInput,
         keys: Collection[str | None] | None,
+        states: RunningStates | None,
     ) -> None:
+        self._states = states
+        self._heads = () if states is None else states.heads
+        #: no input is expected before this time
+        self._first_ns = (
+            FIRST_NS if states is None else reach.first_input_ns(min(states.first_ns, results.since_ns))
+        )
         self._wiring = wiring
         self._reach = reach
         self._results = results
@@ -106,28 +118,42 @@ class _Recomputation:
         results = self._results
         wanted = results
         if self._reach.depends_on_data and not self._reach.retimes:
-            end_ns = Extent(self._reach).end(self._cause_ns, results.keys, Needs())
+            end_ns = Extent(self._reach, heads=self._heads).end(self._cause_ns, results.keys, Needs())
             wanted = self._grown(results._replace(until_ns=max(results.since_ns, end_ns)), 2)
         while True:
             planned = Extent(self._reach).needs(wanted, [results.keys])
-            with contextlib.closing(BatchRun(self._wiring, self._reach, wanted, planned.until_ns)) as run:
+            with ExitStack() as stack:
+                run = stack.enter_context(
+                    closing(BatchRun(self._wiring, self._reach, wanted, planned.until_ns))
+                )
+                for live, own, heads in zip(
+                    self._reach.running, run.reach.running, self._heads, strict=False
+                ):
+                    until_ns = max(items.until_ns for items in planned.states[live])
+                    cut_running(run.graph, own.place, heads.cuts(until_ns))
                 gaps = await self._feed(run, wanted, planned)
                 is_whole = all(self._since(*own) == FIRST_NS for own in planned.streams.items())
-                extent = Extent(run.reach, run.graph, is_whole=is_whole)
-            needs = extent.needs(wanted, self._selections)
-            ends = self._ends(run, extent, needs)
-            is_short = max(ends.values(), default=FIRST_NS) > wanted.until_ns < results.until_ns
-            has_new_ticks = len(run.failed_ticks) > len(self._failed_ticks)
-            self._failed_ticks = max(run.failed_ticks, self._failed_ticks, key=len)
-            if not (await self._look_back(planned, needs) or is_short or has_new_ticks):
-                return self._outcome(run, gaps, extent, needs, ends)
+                extent = Extent(run.reach, run.graph, is_whole=is_whole, heads=self._heads)
+                needs = extent.needs(wanted, self._selections)
+                ends = self._ends(run, extent, needs)
+                is_short = max(ends.values(), default=FIRST_NS) > wanted.until_ns < results.until_ns
+                has_new_ticks = len(run.failed_ticks) > len(self._failed_ticks)
+                self._failed_ticks = max(run.failed_ticks, self._failed_ticks, key=len)
+                if not (await self._look_back(planned, needs) or is_short or has_new_ticks):
+                    if self._states is not None:
+                        self._states.runs.enter_context(stack.pop_all())
+                    return self._outcome(run, gaps, extent, needs, ends)
             if is_short:
                 wanted = self._grown(wanted, GROWTH)
 
     def _grown(self, wanted: Range, factor: int) -> Range:
         """Return a range whose input is so many times as long, as far as it was requested."""
         streams = Extent(self._reach).needs(wanted, [wanted.keys]).streams.values()
-        length_ns = max((own.until_ns - own.since_ns for own in streams), default=0)
+        # A state that begins with the first event makes the input long, but not the effect of a cause.
+        bounded = [
+            own._replace(since_ns=wanted.since_ns) if own.since_ns == FIRST_NS else own for own in streams
+        ]
+        length_ns = max((own.until_ns - own.since_ns for own in bounded), default=0)
         until_ns = wanted.until_ns + (factor - 1) * max(length_ns + 1, _SECOND)
         return wanted._replace(until_ns=min(until_ns, self._results.until_ns))
 
@@ -161,6 +187,7 @@ class _Recomputation:
         since_ns = min((own.since_ns for own in streams.values()), default=LAST_NS)
         until_ns = max((own.until_ns for own in streams.values()), default=FIRST_NS)
         first_ns = min((self._earlier.get(r, (0, own.since_ns))[1] for r, own in streams.items()), default=0)
+        first_ns = max(first_ns, self._first_ns)
         length_ns = FIRST_PIECE_NS
         while since_ns <= until_ns:
             # Without a first event, nothing tells where the pieces should begin.
@@ -240,6 +267,14 @@ class _Recomputation:
             [gap for gap in gaps if covered.overlaps(Range.of_gap(gap))],
             frozenset(keys.text for keys in unsettled) if is_by_key else None,
             since_of,
+            [
+                RecomputedState(
+                    dict.fromkeys(extent.restorable(step, needs), run),
+                    extent.entering_ns[step]
+                    <= min(heads.complete.least_of(it.keys) for it in needs.states[step]),
+                )
+                for step, heads in zip(run.reach.running, self._heads, strict=False)
+            ],
         )
 
 

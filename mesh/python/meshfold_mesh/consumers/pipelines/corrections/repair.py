@@ -5,7 +5,7 @@ It changes nothing, so it can be repeated. It reads only through a `Store`.
 
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -20,6 +20,12 @@ from meshfold_mesh.consumers.pipelines.corrections.difference import (
     with_earlier_versions,
 )
 from meshfold_mesh.consumers.pipelines.corrections.key_writers import gaps_of_producer
+from meshfold_mesh.consumers.pipelines.corrections.present import (
+    Present,
+    last_by_key,
+    last_stored,
+    with_present,
+)
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.recompute import (
     Recomputed,
@@ -27,13 +33,13 @@ from meshfold_mesh.consumers.pipelines.corrections.recompute import (
     covering,
     recompute,
 )
+from meshfold_mesh.consumers.pipelines.corrections.running_states import RecomputedState, RunningStates
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
-from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Keys, Range, joined_key, key_text
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, FinalTimes, Keys, Range, joined_key, key_text
 from meshfold_native import Gap
 
 __all__ = (
     "OF_OWN_KEYS",
-    "FinalTimes",
     "RepairOutcome",
     "RepairPlan",
     "Store",
@@ -99,28 +105,6 @@ class Store(Protocol):
         ...
 
 
-class FinalTimes(NamedTuple):
-    """The times up to which the live graph publishes no further results."""
-
-    others_ns: int
-    by_key: Mapping[str | None, int]
-
-    def of(self, key: str | None) -> int:
-        """Return that of a full key."""
-        return self.by_key.get(key, self.others_ns)
-
-    def least_of(self, keys: Keys) -> int:
-        """Return the time up to which the results of all these keys are final."""
-        if keys.scope == "key":
-            return self.of(keys.text)
-        return min([self.others_ns, *(ns for key, ns in self.by_key.items() if keys.has(key))])
-
-    @property
-    def latest_ns(self) -> int:
-        """That of the most advanced key."""
-        return max([self.others_ns, *self.by_key.values()])
-
-
 class RepairPlan(NamedTuple):
     """What a repair is to do."""
 
@@ -144,6 +128,12 @@ class RepairPlan(NamedTuple):
     is_loss: bool = False
     #: whether an erasure is among its causes
     is_erasure: bool = False
+    #: those of the live graph, if the output has running state
+    states: RunningStates | None = None
+    #: Instead of `doubtful`, the input that such a state lacks.
+    lacking: Sequence[Range] = ()
+    #: the full keys whose last result may not have reached all readers
+    unsent: Collection[str | None] = ()
 
 
 @dataclass(slots=True)
@@ -151,6 +141,10 @@ class RepairOutcome:
     """What a repair has found."""
 
     changes: list[Change] = field(default_factory=list[Change])
+    #: the last results of its keys, if it publishes them anew
+    present: list[Present] = field(default_factory=list[Present])
+    #: the running states for the live graph. None if it could not recompute them
+    states: Sequence[RecomputedState] | None = None
     #: the differences in a closed period
     closed: list[Change] = field(default_factory=list[Change])
     #: the results that stay wrong or missing, because they are of an earlier version, or input is gone
@@ -181,10 +175,14 @@ class RepairOutcome:
 class _Inputs:
     """Reads for `recompute`, and notes what it has seen."""
 
-    def __init__(self, store: Store, reach: Reach, tables: Collection[Route[Any]]) -> None:
+    def __init__(self, store: Store, plan: RepairPlan) -> None:
         self._store = store
-        self._reach = reach
-        self._tables = tables
+        self._tables = plan.wiring.table_inputs
+        self._lacking = plan.lacking
+        first_ns = FIRST_NS if plan.states is None else min(plan.states.first_ns, plan.results.since_ns)
+        #: The input that has expired before this time was of other keys.
+        self._first_ns = plan.reach.first_input_ns(first_ns)
+        self._reach = plan.reach
         self.events = 0
         self.has_losses = self.is_open = False
         #: the routes of which it has met expired events
@@ -197,11 +195,15 @@ class _Inputs:
         stored = await self._store.read_input(route, selected)
         self.events += len(stored.events)
         self.has_losses |= bool(stored.losses)
-        if stored.expired:
+        is_table = route in self._tables
+        if expired := [
+            gap for gap in stored.expired if is_table or Range.of_gap(gap).until_ns >= self._first_ns
+        ]:
             self.expired.add(route)
         self.is_open |= stored.is_open
+        lacking = (_gap_of("retired", own) for own in self._lacking if own.overlaps(selected))
         # An expired version of a table matters only if there is no later one.
-        expired = () if route in self._tables else stored.expired
+        missing = () if is_table else (*expired, *lacking)
         self.writers.update((route, producer) for producer, _ in stored.writer_gaps)
         related = (
             own
@@ -209,7 +211,7 @@ class _Inputs:
             if (route, producer) not in self.unrelated
             for own in gaps_of_producer(self._reach, route, producer, gap)
         )
-        return StoredInput(stored.events, [*stored.gaps, *related, *stored.losses, *expired])
+        return StoredInput(stored.events, [*stored.gaps, *related, *stored.losses, *missing])
 
 
 def _selector(ranges: Collection[Range]) -> Callable[[Event[Any]], bool]:
@@ -232,7 +234,7 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     def is_due(event: Event[Any]) -> bool:
         return event.time <= plan.final.of(key_text(event)) and is_invalid(event)
 
-    inputs = _Inputs(store, plan.reach, plan.wiring.table_inputs)
+    inputs = _Inputs(store, plan)
     recomputed = await _recompute(plan, store, inputs)
     stored = await store.read_results(plan.output, recomputed.covered)
     outcome = RepairOutcome(
@@ -241,13 +243,9 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
         events=inputs.events + len(stored.events),
         lookback_ns=plan.results.since_ns - max(recomputed.needed_since_ns, 0),
     )
-    if plan.reach.depends_on_data and recomputed.is_settled:
-        outcome.settled_ns = recomputed.covered.until_ns
-    elif plan.reach.depends_on_data:
-        outcome.unsettled_keys = recomputed.unsettled_keys
-    for event in recomputed.results:
-        if is_invalid(event) and not is_due(event):
-            outcome.open_ns[key_text(event)] = min(event.time, outcome.open_ns.get(key_text(event), LAST_NS))
+    _note_rest(
+        plan, outcome, recomputed, (own for own in recomputed.results if is_invalid(own) and not is_due(own))
+    )
     changes = changes_between(filter(is_due, stored.events), filter(is_due, recomputed.results))
     _decide(plan, outcome, list(changes), recomputed, inputs, stored)
     is_left = outcome.closed or outcome.kept or outcome.unknown or outcome.may_return
@@ -260,6 +258,13 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
         selected = recomputed.covered._replace(since_ns=since_ns)
         withdrawn = await store.read_withdrawals(plan.output, selected)
         outcome.changes = with_earlier_versions(outcome.changes, withdrawn)
+    # An alarm must not stick, so a state that its last values decide is restored in any case.
+    if not (any(step.accumulates for step in plan.reach.running) and any(_lacks(plan, recomputed, inputs))):
+        outcome.states = recomputed.states
+    if plan.states is not None and plan.reach.emits_states and not plan.is_erasure:
+        kept = (event for event in stored.events if not is_due(event))
+        after = last_by_key([*kept, *filter(is_due, recomputed.results)])
+        await _find_present(plan, store, outcome, recomputed.covered, stored.events, after)
     is_whole = not (outcome.may_return or inputs.expired - plan.wiring.table_inputs)
     updates = _updates(plan, stored, recomputed, lambda own: is_invalid(own) and not is_due(own))
     outcome.changes += updates if is_whole else ()
@@ -280,6 +285,51 @@ def _updates(
             yield change
 
 
+def _note_rest(
+    plan: RepairPlan, outcome: RepairOutcome, recomputed: Recomputed, unfinished: Iterable[Event[Any]]
+) -> None:
+    """Record what later repairs have to do.
+
+    :param unfinished: the recomputed results that are invalid, and not final yet
+    """
+    if plan.reach.depends_on_data and recomputed.is_settled:
+        outcome.settled_ns = recomputed.covered.until_ns
+    elif plan.reach.depends_on_data:
+        outcome.unsettled_keys = recomputed.unsettled_keys
+    for event in unfinished:
+        outcome.open_ns[key_text(event)] = min(event.time, outcome.open_ns.get(key_text(event), LAST_NS))
+
+
+async def _find_present(
+    plan: RepairPlan,
+    store: Store,
+    outcome: RepairOutcome,
+    covered: Range,
+    stored: Sequence[Event[Any]],
+    after: dict[str | None, Event[Any]],
+) -> None:
+    """:param after: the last results in `covered`, with the changes"""
+    assert plan.states is not None
+
+    async def read(selected: Range) -> list[Event[Any]]:
+        return (await store.read_results(plan.output, selected)).events
+
+    left = {key_text(own.event) for own in outcome.unknown}
+    keys = {*(key_text(own.event) for own in outcome.changes), *plan.unsent} - left
+    later = await last_stored(read, Range(covered.keys, covered.until_ns + 1, plan.states.last_ns), keys)
+    before = last_by_key(stored) | later
+    span = Range(covered.keys, plan.states.first_ns, covered.since_ns - 1)
+    earlier = await last_stored(read, span, keys - (before.keys() & (after | later).keys()))
+    changed = {id(own.event) for own in outcome.changes}
+    current = {(key_text(event), event.time): event for event in stored}
+    after = {
+        key: event if id(event) in changed else current.get((key, event.time), event)
+        for key, event in (earlier | after | later).items()
+        if key in keys and event.time >= max(plan.closed_ns, plan.kept_ns)
+    }
+    outcome.changes, outcome.present = with_present(outcome.changes, earlier | before, after, plan.unsent)
+
+
 async def _mark(plan: RepairPlan, store: Store) -> RepairOutcome:
     """Taint the results, because they cannot be recomputed."""
     outcome = RepairOutcome()
@@ -295,6 +345,11 @@ async def _mark(plan: RepairPlan, store: Store) -> RepairOutcome:
         is_final = reach.outcome == "recomputed" and event.time <= plan.final.of(key_text(event))
         if not event.provisional or is_final:
             _keep(plan, outcome, Change.marking(event), outcome.unknown)
+    if plan.states is not None:
+        final_ns = plan.final.latest_ns if plan.final.latest_ns < LAST_NS else FIRST_NS
+        # The later results get the taint of the state.
+        if max(plan.cause_ns, plan.states.wrong_until_ns, final_ns) <= plan.results.until_ns:
+            outcome.settled_ns = FIRST_NS
     return outcome
 
 
@@ -343,17 +398,23 @@ async def _with_older_results(
 
 def late_gap(missing: Range) -> Gap:
     """Return the gap of results that late input would have added."""
+    return _gap_of("late", missing)
+
+
+def _gap_of(cause: str, missing: Range) -> Gap:
     keys = missing.keys
     text = joined_key(keys.text, None) if keys.scope == "device" else keys.text
     gap_id = zlib.crc32(repr((text, missing[1:])).encode())
-    return Gap("late", missing.since_ns, missing.until_ns, scope=keys.scope, key=text, id=gap_id)
+    return Gap(cause, missing.since_ns, missing.until_ns, scope=keys.scope, key=text, id=gap_id)
 
 
 async def _recompute(plan: RepairPlan, store: Store, inputs: _Inputs) -> Recomputed:
     """A batch run applies the gap of a writer to all keys. For those of others, it is repeated without."""
     are_keyed = all(own.keys.scope == "key" for own in plan.ranges)
     keys = {own.keys.text for own in plan.ranges} if are_keyed else None
-    run = partial(recompute, plan.wiring, plan.reach, plan.results, plan.cause_ns, inputs.read, keys)
+    run = partial(
+        recompute, plan.wiring, plan.reach, plan.results, plan.cause_ns, inputs.read, keys, plan.states
+    )
     recomputed = await run()
     if not (inputs.writers and plan.reach.has_input_keys):
         return recomputed
@@ -364,7 +425,11 @@ async def _recompute(plan: RepairPlan, store: Store, inputs: _Inputs) -> Recompu
         replaced = _selector([Range(Keys("key", key), *other.covered[1:]) for key in own])
         results = [event for event in recomputed.results if not replaced(event)]
         results += (e for e in other.results if replaced(e) and e.time <= recomputed.covered.until_ns)
-        recomputed = recomputed._replace(results=results)
+        states = [
+            state._replace(runs={**state.runs, **{key: its.runs[key] for key in own if key in its.runs}})
+            for state, its in zip(recomputed.states, other.states, strict=True)
+        ]
+        recomputed = recomputed._replace(results=results, states=states)
     return recomputed
 
 
@@ -401,6 +466,13 @@ def _rest_of(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> Gap | None:
     )
 
 
+def _lacks(plan: RepairPlan, recomputed: Recomputed, inputs: _Inputs) -> tuple[bool, bool]:
+    """Return whether the store no longer has some events that the task may have had, and some rows."""
+    tables = plan.wiring.table_inputs
+    lacks_rows = bool(inputs.expired & tables & recomputed.needed_since_of.keys())
+    return inputs.has_losses or bool(inputs.expired - tables), lacks_rows
+
+
 def _decide(
     plan: RepairPlan,
     outcome: RepairOutcome,
@@ -409,8 +481,7 @@ def _decide(
     inputs: _Inputs,
     stored: StoredRange,
 ) -> None:
-    lacks_input = inputs.has_losses or bool(inputs.expired - plan.wiring.table_inputs)
-    lacks_rows = bool(inputs.expired & plan.wiring.table_inputs & recomputed.needed_since_of.keys())
+    lacks_input, lacks_rows = _lacks(plan, recomputed, inputs)
     may_be_missing = _selector([Range.of_gap(gap) for gap in recomputed.gaps] if lacks_input else [])
     may_have_expired = _selector([Range.of_gap(gap) for gap in stored.expired])
     may_be_lost = _selector([Range.of_gap(gap) for gap in stored.losses])

@@ -4,19 +4,20 @@ This module uses no network. Call its methods between steps.
 
 Invariants:
 - A range enters the checkpoint that passes its cause, and leaves with the one that has its corrections.
-- A repair never changes the state of the live graph, and its own results invalidate nothing.
+- A repair changes only running state in the live graph, and its own results invalidate nothing.
 - The live graph may hold a wrong value for a range that is still open. Its result is provisional or tainted
   until a repair has checked it.
 """
 
 import math
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from itertools import groupby
+from functools import reduce
 from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
+from meshfold_core.durations import text_ns
 from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
@@ -24,7 +25,6 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.record_codec import VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.consumers.pipelines.corrections.difference import Change
 from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
     ERASED,
     RANGES_MAX,
@@ -34,17 +34,19 @@ from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
 )
 from meshfold_mesh.consumers.pipelines.corrections.key_writers import affected_by_missing
 from meshfold_mesh.consumers.pipelines.corrections.past import Past
+from meshfold_mesh.consumers.pipelines.corrections.pending_changes import PendingChanges
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
-from meshfold_mesh.consumers.pipelines.corrections.repair import FinalTimes, RepairOutcome, RepairPlan
+from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, RepairPlan, late_gap
+from meshfold_mesh.consumers.pipelines.corrections.running_states import Restoration, RunningStates
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
-from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, key_text
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, FinalTimes, Keys, Range, key_text
 from meshfold_native import (
     batch_events,
     correction_indices,
     final_times,
-    finalize_batch,
+    has_mixed_writers,
     hold_back_batch,
-    publish_revisions,
+    set_repair_edge,
     set_repaired_outputs,
     take_invalid,
 )
@@ -56,8 +58,6 @@ _PART: Final = "repairs"
 EVENTS_PER_REPAIR: Final = 50_000
 SPAN_NS_MIN: Final = 60 * 10**9
 GROWTH_MAX: Final = 16
-#: The most corrections in one checkpoint.
-CHANGES_MAX: Final = 4096
 #: After so many repairs of a range that did not end, a function probably crashes the process.
 ATTEMPTS_MAX: Final = 8
 #: The waits before a range is repaired again whose input or results the broker has lost.
@@ -68,12 +68,11 @@ FUTURE_NS: Final = 86_400 * 10**9
 _REPLAYED: Final = b"replay"
 #: That of the results for which an earlier version of a function has left state.
 _EDITED: Final = b"edited"
+#: That of the last result of a key, if it may not have reached all readers.
+_UNSENT: Final = b"unsent"
 
 #: Where a cause was found: at an input, or by a stage, as late input or as a loss.
 type _Found = Literal["input", "stage", "loss"]
-type _Revision = tuple[
-    Literal["addition", "overlap", "replacement", "withdrawal"], Event[Any], Event[Any] | None
-]
 _RECORD: Final = VersionedCodec("pipeline.repairs", tuple[Past, list[Invalid]], since=CORRECTIONS_LEVEL)
 
 
@@ -109,9 +108,18 @@ class Repairs:
         #: the producers of the erasures that the inputs have had since the last `collect`
         self.erasers: set[bytes] = set()
         self._spans_ns: dict[str, int] = {}
-        #: the repair that has ended, and those of its changes that no checkpoint has yet
-        self._ended: tuple[RepairPlan, RepairOutcome] | None = None
-        self._changes = deque[Change]()
+        self._ended: tuple[RepairPlan, RepairOutcome, PendingChanges] | None = None
+        #: those of the present repair, and what it has done with them
+        self._states: RunningStates | None = None
+        self._restored: Restoration | None = None
+        #: by key: the time of the last result that the live graph has had since that repair began
+        self._overtaken: dict[str | None, int] = {}
+        #: the shortest retention of its inputs, if it has running state
+        self._retention_ns: int | None = None
+        #: whether several writers share the keys of a running state, or may do so
+        self.expects_jitter = False
+        #: whether a progress report has overtaken a result that is awaited
+        self._has_reported = False
 
     @staticmethod
     def saved_in(parts: Mapping[str, bytes]) -> tuple[Past, list[Invalid]] | None:
@@ -159,7 +167,23 @@ class Repairs:
             own for _, reach in self._outputs.values() for own in reach.unsorted_inputs
         )
         set_repaired_outputs(self._graph, recomputed)
+        if any(reach.running for _, reach in self._outputs.values()):
+            streams = (route for route in wiring.inputs if route not in wiring.table_inputs)
+            self._retention_ns = min(
+                (text_ns(own.retention or "") or LAST_NS for own in streams), default=LAST_NS
+            )
+            self._check_running()
         self.invalid.keep(lambda own: own if own.output in self._outputs else None)
+
+    def _check_running(self) -> None:
+        if self._retention_ns is not None:
+            set_repair_edge(self._graph, max(self.past.state_ns, self._now_ns() - self._retention_ns))
+            self.expects_jitter = any(
+                reach.mixes_keys if (known := has_mixed_writers(self._graph, step.place)) is None else known
+                for _, reach in self._outputs.values()
+                for step in reach.running
+                if step.takes_input_order
+            )
 
     # Invalidating
 
@@ -189,6 +213,8 @@ class Repairs:
         for address, (_, reach) in self._outputs.items():
             if reach.outcome != "recomputed" or address in rebuilt:
                 continue
+            if reach.running:
+                self.past.state_ns = max(self.past.state_ns, stored_ns)
             final = self._final(address, ALL_KEYS)
             since_ns = max(final.least_of(ALL_KEYS), self.past.oldest_ns() - 1, self.past.start_ns) + 1
             cause_ns = max(stored_ns, min(final.latest_ns + 1, now_ns + FUTURE_NS))
@@ -199,7 +225,10 @@ class Repairs:
                 self.invalid.add(edited, now_ns)
 
     def out_of_order(self, route: Route[Any], events: list[Event[Any]]) -> list[Event[Any]]:
-        """Return the results of repairs upstream that would enter an unbounded state after later ones."""
+        """Return the revisions whose order invalidates results, although they enter the graph."""
+        if self.covers_all and self._retention_ns is not None:
+            # No stage can tell that a replacement belongs before another event with the same time.
+            return [events[at] for at in correction_indices(events) if events[at].replaces]
         indices = correction_indices(events, additions=True) if route in self._unsorted_inputs else ()
         return [events[at] for at in indices if Taint.STATE_RECOMPUTED in events[at].taints]
 
@@ -213,16 +242,24 @@ class Repairs:
 
     def collect(self) -> None:
         """Record what the stages have found."""
+        self._check_running()
         if self._outputs and (causes := take_invalid(self._graph)):
             addresses = {route.tag: address for address, (route, _) in self._outputs.items()}
             for tag, producer, gap in causes:
-                if tag in addresses:
+                if tag in addresses and not (gap.cause == "retired" and self._has_own_keys(addresses[tag])):
                     origin: _Found = "loss" if gap.cause in ("lost", "rebuild", "before_start") else "stage"
                     self._add_cause(addresses[tag], Range.of_gap(gap), producer, origin)
         self.erasers.clear()
 
-    def _add_cause(self, address: str, cause: Range, producer: bytes, place: _Found) -> None:
-        results = self._outputs[address][1].affected(cause, at_input=place == "input")
+    def _has_own_keys(self, address: str) -> bool:
+        """Return whether each state has one writer, so that its results precede what that has not sent."""
+        reach = self._outputs[address][1]
+        is_direct = reach.emits_states and all(step.takes_input_order for step in reach.running)
+        return is_direct and not (reach.mixes_keys or self.expects_jitter)
+
+    def _add_cause(self, address: str, cause: Range, producer: bytes, place: _Found, right: int = 0) -> None:
+        reach = self._outputs[address][1]
+        results = reach.affected(cause, at_input=place == "input")
         since_ns = self.past.oldest_ns() if results.since_ns <= FIRST_NS + 1 else results.since_ns
         if FIRST_NS + 1 < cause.since_ns < self.past.kept_ns:
             # The windows of an earlier version may have had other ends.
@@ -234,7 +271,11 @@ class Repairs:
             invalid.is_loss = place == "loss"
             if producer in self.erasers:
                 invalid.producer = ERASED
-            if self.is_rebuilding:
+            invalid.right = right
+            if self.is_rebuilding and reach.running:
+                # The results stay, but the rebuilt state has to be restored.
+                invalid = replace(invalid, producer=_REPLAYED, is_loss=True)
+            elif self.is_rebuilding:
                 # An earlier run has repaired the results that are final.
                 invalid = replace(invalid, producer=_REPLAYED, state="open", final_ns=results.until_ns)
             self.invalid.add(invalid, now_ns)
@@ -258,7 +299,7 @@ class Repairs:
             self.invalid.close_windows(self._least_final_ns, self._now_ns())
 
     def _without_replayed(self, invalid: Invalid) -> Invalid | None:
-        if invalid.producer != _REPLAYED:
+        if invalid.producer != _REPLAYED or self._outputs[invalid.output][1].running:
             return invalid
         since_ns = max(invalid.results.since_ns, self._least_final_ns(invalid) + 1)
         rest = invalid.results._replace(since_ns=since_ns)
@@ -280,15 +321,15 @@ class Repairs:
         route, reach = self._outputs.get(output.address, (None, None))
         if not self.invalid or route is None or reach is None:
             return output
-        find = self.invalid.covering(output.address)
+        events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
+        find = self._finder(output.address, events)
+        accumulates = reach.emits_states and any(step.accumulates for step in reach.running)
         provisional: set[int] = set()
         partial: set[int] = set()
         #: by key: the last result of this batch that is awaited
         awaited: dict[str | None, Invalid] = {}
         now_ns = self._now_ns()
-        events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
-        if reach.has_updates and reach.outcome == "recomputed":
-            self._check_updates(output.address, events)
+        self._check_updates(output.address, events)
         for event in events:
             key = key_text(event)
             if event.provisional or (invalid := find(key, event.time) or awaited.get(key)) is None:
@@ -296,17 +337,20 @@ class Repairs:
             if reach.outcome == "marked":
                 partial.update(() if invalid.is_loss or invalid.producer == _REPLAYED else [event.seq])
                 continue
+            if reach.emits_states and invalid.right == len(reach.running) and event.time > invalid.cause_ns:
+                continue
             keys = Keys("key", key)
             state: State = "due"
             is_loss = invalid.is_loss and invalid.producer != _EDITED
-            if not is_prompt:
+            if not is_prompt or accumulates:
                 partial.update(() if is_loss and invalid.state != "awaited" else [event.seq])
             elif event.result_id is not None and event.time <= self._final(output.address, keys).of(key):
                 provisional.add(event.seq)
                 state = "awaited"
             results = Range(keys, event.time, event.time)
-            producer = b"" if invalid.producer == _REPLAYED else invalid.producer
+            producer = b"" if invalid.producer in (_REPLAYED, _UNSENT) else invalid.producer
             own = Invalid(output.address, results, event.time, producer, now_ns, state, is_loss=is_loss)
+            own.right = len(reach.running)
             self.invalid.add(own, now_ns)
             if state == "awaited":
                 awaited[key] = own
@@ -316,6 +360,9 @@ class Repairs:
 
     def _check_updates(self, address: str, events: Sequence[Event[Any]]) -> None:
         """Have the results so far recomputed that may come from a wrong state."""
+        reach = self._outputs[address][1]
+        if not (reach.has_updates and reach.outcome == "recomputed"):
+            return
         find = self.invalid.covering(address)
         now_ns = self._now_ns()
         for results in {
@@ -323,7 +370,21 @@ class Repairs:
             for event in events
             if event.provisional and (invalid := find(key_text(event), event.time)) and not invalid.is_loss
         }:
-            self.invalid.add(Invalid(address, results, results.until_ns, b"", now_ns), now_ns, wait_ns=0)
+            right = len(reach.running)
+            self.invalid.add(
+                Invalid(address, results, results.until_ns, b"", now_ns, right=right), now_ns, wait_ns=0
+            )
+
+    def _finder(
+        self, address: str, events: Sequence[Event[Any]]
+    ) -> Callable[[str | None, int], Invalid | None]:
+        """Return `InvalidRanges.covering` for some live results, and note those that overtake a repair."""
+        reach = self._outputs[address][1]
+        if not (reach.emits_states and self.invalid.taken and self.invalid.taken[0].output == address):
+            return self.invalid.covering(address)
+        self._overtaken |= {key_text(event): event.time for event in events}
+        is_right = self._restored is not None and self._restored.right == len(reach.running)
+        return self.invalid.covering(address, with_taken=not is_right)
 
     # Repairing
 
@@ -339,6 +400,11 @@ class Repairs:
         states = ("due", "awaited") if state is None else (state,)
         return min((own.since_ns for own in self.invalid if own.state in states), default=None)
 
+    def record_checkpoint(self, *, has_report: bool) -> None:
+        """Record whether a checkpoint releases progress. The origins that end in it must not return."""
+        is_awaited = bool(self.invalid) and self.waiting_since_ns("awaited") is not None
+        self._has_reported = is_awaited and (has_report or self._has_reported)
+
     @property
     def closed_ns(self) -> int:
         """The time of the first result that may change."""
@@ -347,7 +413,7 @@ class Repairs:
             self.past.closed_ns if after_ns is None else max(self.past.closed_ns, self._now_ns() - after_ns)
         )
 
-    def begin(self, doubtful: Iterable[tuple[Range, bytes | None]]) -> RepairPlan | None:
+    def begin(self, doubtful: Sequence[tuple[Range, bytes | None]]) -> RepairPlan | None:
         """Return the next repair, if one is due. Call it when a checkpoint has all results so far.
 
         :param doubtful: see `RepairPlan`, with the keys and the times of the input, and its producer
@@ -356,20 +422,21 @@ class Repairs:
         while taken := self.invalid.take(now_ns, lambda address: self._spans_ns.get(address, SPAN_NS_MIN)):
             address = taken[0].output
             route, reach = self._outputs[address]
-            results = taken[0].results
-            for own in taken[1:]:
-                results = results.union(own.results)
+            is_marking = reach.outcome == "marked" or taken[0].attempts > ATTEMPTS_MAX
+            is_marking |= bool(reach.running) and not self._begin_states(reach)
+            results = reduce(Range.union, (own.results for own in taken))
             end_ns = results.since_ns + self._spans_ns.get(address, SPAN_NS_MIN)
             if results.since_ns < (oldest_ns := self.past.oldest_ns()):
                 # Nothing from before the first result can have expired.
                 end_ns = min(end_ns, oldest_ns - 1)
+            if self._states is not None and not is_marking:
+                end_ns = max(end_ns, self._states.wrong_until_ns + 1, *(own.cause_ns + 1 for own in taken))
             if end_ns < now_ns + FUTURE_NS:
                 results = results._replace(until_ns=min(results.until_ns, end_ns))
             final = self._final(address, results.keys)
-            is_marking = reach.outcome == "marked" or taken[0].attempts > ATTEMPTS_MAX
             is_erasure = any(own.producer == ERASED for own in taken)
             if results.since_ns > final.latest_ns and not (is_marking or is_erasure or reach.has_updates):
-                self.invalid.finish()
+                self._finish()
                 for own in taken:
                     waits = replace(own, state="open", final_ns=own.results.since_ns, attempts=0)
                     self.invalid.add(waits, now_ns)
@@ -390,14 +457,46 @@ class Repairs:
                 is_marking,
                 [
                     own
-                    for missing, producer in doubtful
+                    for missing, producer in (() if reach.running else doubtful)
                     for input_route in self._wiring.inputs
                     for own in affected_by_missing(reach, input_route, missing, producer)
                 ],
                 all(own.is_loss for own in taken),
                 is_erasure,
+                self._states,
+                [own for own, _ in doubtful if reach.running],
+                {
+                    own.results.keys.text
+                    for own in taken
+                    if own.producer == _UNSENT and own.results.keys.scope == "key"
+                },
             )
         return None
+
+    def _begin_states(self, reach: Reach) -> bool:
+        """Return whether the states of the present repair can be recomputed. Either all or none can."""
+        taken = self.invalid.taken
+        keys = reduce(Keys.union, (own.results.keys for own in taken))
+        self._states = states = RunningStates(self._graph, reach, keys, min(own.right for own in taken))
+        within = [own for own in taken if states.can_recompute(own.results)]
+        if len(within) == len(taken):
+            return True
+        self.invalid.put_back(within)
+        return False
+
+    def _finish(self) -> list[Invalid]:
+        """End the present repair, and return its ranges."""
+        taken = self.invalid.taken
+        self.invalid.finish()
+        self.close()
+        self._states = self._restored = None
+        self._overtaken.clear()
+        return taken
+
+    def close(self) -> None:
+        """Release what the present repair holds."""
+        if self._states is not None:
+            self._states.close()
 
     def forget(self, since_ns: int) -> None:
         """Record that a rewind recomputes the results from a time on. That abandons the present repair."""
@@ -412,22 +511,41 @@ class Repairs:
 
         self.collect()
         self._ended = None
-        self._changes.clear()
         self.give_up(0)
         self.invalid.keep(earlier_part)
 
     def give_up(self, wait_ns: int) -> None:
         """End the present repair without a result. It is tried again."""
-        taken = self.invalid.taken
-        self.invalid.finish()
-        for own in taken:
+        for own in self._finish():
             again = replace(own, state="due", attempts=own.attempts - 1)
             self.invalid.add(again, self._now_ns(), wait_ns=wait_ns)
 
+    def restore(self, plan: RepairPlan, outcome: RepairOutcome) -> bool:
+        """Give the live graph the running states of a repair. Return False if that has to be repeated."""
+        states = plan.states
+        taken = self.invalid.taken
+        if states is None:
+            return True
+        if outcome.states is not None:
+            self._restored = states.restore(outcome.states)
+        elif not all(own.is_loss and own.producer != _REPLAYED for own in taken):
+            for own in taken:
+                self._restored = states.taint(own.results, plan.final.least_of(own.results.keys))
+                missing = own.results._replace(until_ns=own.cause_ns)
+                if not (own.is_loss or own.right) and missing.since_ns <= missing.until_ns:
+                    outcome.gaps.append((None, late_gap(missing)))
+        else:
+            self._restored = Restoration(len(states.heads), states.wrong_until_ns)
+        if self._restored is None:
+            self.give_up(0)
+            return False
+        for tail in self._restored.tails:
+            self._add_cause(plan.output.address, tail, b"", "stage", self._restored.right)
+        return True
+
     def end(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
-        """Have the next checkpoints publish what the present repair has found."""
-        self._ended = plan, outcome
-        self._changes.extend(outcome.changes)
+        """Have the next checkpoints publish what the present repair has found. Call `restore` first."""
+        self._ended = plan, outcome, PendingChanges(self._graph, plan.output, outcome, self._counters)
         width_ns = min(plan.results.until_ns - plan.results.since_ns + outcome.lookback_ns, LAST_NS)
         growth = min(GROWTH_MAX, EVENTS_PER_REPAIR / max(1, outcome.events))
         span_ns = max(SPAN_NS_MIN, outcome.lookback_ns, int(width_ns * growth))
@@ -440,51 +558,30 @@ class Repairs:
         """
         if self._ended is None:
             return []
-        plan, outcome = self._ended
-        changes: list[Change] = []
-        while self._changes and (
-            # A result that stays is published together with the erasure of its earlier versions.
-            not changes
-            or _follows(changes[-1], self._changes[0])
-            or (len(changes) < CHANGES_MAX and room_bytes > 0)
-        ):
-            changes.append(self._changes.popleft())
-            room_bytes -= changes[-1].event.payload_size + 256
-        finals, updates = self._publish(plan.output, changes)
-        self._counters["corrected"] += len(changes) - len(finals)
-        if not self._changes:
+        plan, outcome, pending = self._ended
+        later_keys = () if self._restored is None else self._restored.later_keys
+        outputs = pending.publish(
+            room_bytes, self._overtaken, later_keys, take, keeps_origins=not self._has_reported
+        )
+        if pending.is_done:
             self._ended = None
             self._counters["repairs"] += 1
             self._continue(plan, outcome)
-        outputs = [replace(own, meta=finalize_batch(own.meta, finals)) if finals else own for own in take()]
-        return [replace(o, meta=hold_back_batch(o.meta, updates, set())) if updates else o for o in outputs]
-
-    def _publish(
-        self, route: Route[Any], changes: Sequence[Change]
-    ) -> tuple[dict[int, Event[Any]], set[int]]:
-        """Return the provisional results that the events replace, by the numbers of those.
-
-        The second value has the numbers of the events that are provisional themselves.
-        """
-        finals: dict[int, Event[Any]] = {}
-        updates: set[int] = set()
-        for taints, run in groupby(changes, _taints_of):
-            alike = list(run)
-            events = publish_revisions(self._graph, route, list(map(_revision_of, alike)), taints)
-            for event, own in zip(events, alike, strict=True):
-                if own.kind in ("final", "update"):
-                    finals[event.seq] = own.stored or event
-                if own.kind == "update":
-                    updates.add(event.seq)
-        return finals, updates
+            now_ns = self._now_ns()
+            for last in pending.unsent:
+                unsent = Invalid(plan.output.address, last, last.until_ns, _UNSENT, now_ns)
+                self.invalid.add(replace(unsent, right=len(plan.reach.running)), now_ns)
+        return outputs
 
     def _continue(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
         """Replace the ranges of a repair by what is left of them."""
         now_ns = self._now_ns()
-        taken = self.invalid.taken
-        self.invalid.finish()
+        restored = self._restored
         end_ns = plan.results.until_ns
-        for own in taken:
+        for own in self._finish():
+            if restored is not None and not outcome.may_return:
+                own.right = max(own.right, restored.right)
+                own.cause_ns = max(own.cause_ns, restored.until_ns)
             results = own.results
             final_ns = plan.final.least_of(results.keys)
             is_settled = outcome.settled_ns < end_ns and outcome.settled_ns <= final_ns
@@ -512,27 +609,6 @@ class Repairs:
                 if (time_ns := outcome.open_ns.get(key)) is not None and results.has(key, time_ns):
                     own = Range(Keys("key", key), time_ns, results.until_ns)
                     self.invalid.add(replace(waits, results=own, final_ns=time_ns), now_ns)
-
-
-def _follows(before: Change, change: Change) -> bool:
-    return before.kind == "erasure" and change.kind != "erasure"
-
-
-def _taints_of(change: Change) -> list[Taint]:
-    if change.kind == "erasure":
-        return [Taint.STATE_ERASED]
-    is_first = change.kind in ("final", "update")
-    return [*[Taint.STATE_RECOMPUTED] * (not is_first), *[Taint.STATE_PARTIAL] * change.is_marked]
-
-
-def _revision_of(change: Change) -> _Revision:
-    match change.kind:
-        case "final" | "update":
-            return "addition", change.event, None
-        case "erasure":
-            return "withdrawal", change.event, change.stored
-        case kind:
-            return kind, change.event, change.stored
 
 
 def _unsettled(invalid: Invalid, end_ns: int, outcome: RepairOutcome) -> list[Keys]:

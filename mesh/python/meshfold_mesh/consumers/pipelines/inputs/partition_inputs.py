@@ -8,7 +8,8 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch
-from meshfold_mesh.consumers.pipelines.inputs.task_inputs import CurrentBatch, TaskInputs
+from meshfold_mesh.consumers.pipelines.inputs.current_batch import CurrentBatch
+from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.rebuild.missing_input import ALL_INPUTS, InputGap
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph

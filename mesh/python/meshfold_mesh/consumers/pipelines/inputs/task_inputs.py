@@ -13,11 +13,11 @@ import asyncio
 import contextlib
 import math
 from abc import ABC, abstractmethod
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from itertools import repeat
+from itertools import repeat, takewhile
 from typing import Any, Final, NamedTuple
 
 from msgspec import structs
@@ -36,7 +36,9 @@ from meshfold_mesh.consumers.packed import converted_item
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
 from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
+from meshfold_mesh.consumers.pipelines.inputs.current_batch import CurrentBatch
 from meshfold_mesh.consumers.pipelines.inputs.live_inputs import LiveInputs
+from meshfold_mesh.consumers.pipelines.inputs.merge import HELD_BATCHES_MAX, HELD_S_MAX, HELD_S_MIN, merged
 from meshfold_mesh.consumers.pipelines.inputs.revisions import InputRevisions
 from meshfold_mesh.consumers.pipelines.inputs.stored_tables import StoredTables
 from meshfold_mesh.consumers.pipelines.inputs.superseded_inputs import SupersededInputs
@@ -49,7 +51,6 @@ from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncover
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import LogReader, ReaderOffset
-from meshfold_mesh.durable.offset import UnfinishedRange
 from meshfold_mesh.durable.reading.unread_events import (
     RouteReport,
 )
@@ -58,7 +59,7 @@ from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_native import Gap, Report
 
-__all__ = ("CurrentBatch", "TaskInputs")
+__all__ = ("TaskInputs",)
 
 #: Seconds between two checks of a full dead-letter store.
 FULL_S: Final = 0.2
@@ -74,46 +75,6 @@ class _Redriven(NamedTuple):
     description: bytes
     #: `Task.late_events` before it was taken
     late_before: int
-
-
-@dataclass(slots=True, eq=False)
-class CurrentBatch:
-    """A batch that was read, and is not done."""
-
-    batch: Batch
-    #: The stream offset before the batch was read.
-    stream_offset: StreamOffset
-    #: None until it is decoded
-    items: deque[WorkItem] | None = None
-    #: the task's part of its bytes
-    size_bytes: int = 0
-
-    @property
-    def unfinished(self) -> UnfinishedRange:
-        """The events from the first to the last one that the task has yet to take."""
-        batch = self.batch
-        if not self.items or not self.items[0].events:
-            return UnfinishedRange(batch.source, batch.first_seq + batch.seen, batch.last_seq, batch.seq)
-        return UnfinishedRange(
-            batch.source, self.items[0].events[0].seq, self.items[-1].events[-1].seq, batch.seq
-        )
-
-    @property
-    def plain_events(self) -> list[Event[Any]]:
-        """The events that are left, if they are all valid. Otherwise nothing."""
-        items = self.items
-        is_plain = items and len(items) == 1 and not (items[0].unusable or items[0].action)
-        return items[0].events if items and is_plain else []
-
-    @property
-    def plain_report(self) -> Callable[[], None] | None:
-        """The action that delivers it, if it is only a progress report of its producer."""
-        batch = self.batch
-        return (
-            self.items[0].action
-            if self.items and batch.is_progress and not batch.findings.has_reports
-            else None
-        )
 
 
 class TaskInputs(ABC):
@@ -138,6 +99,10 @@ class TaskInputs(ABC):
         #: those of the last work item, if it has several
         self._joined: list[CurrentBatch] = []
         self._joined_reports: JoinedReports = ()
+        #: if the last work item is merged by event time: the batch of each of its events and reports
+        self._merged: list[CurrentBatch] = []
+        #: whether all that has arrived only waits for earlier events of other writers
+        self.is_holding = False
         #: the dead letter that the last work item is from
         self._redriven: _Redriven | None = None
         #: events without a key that are counted already
@@ -242,10 +207,12 @@ class TaskInputs(ABC):
 
     def joined_reports(self) -> JoinedReports:
         """Return the progress reports between the events of the last work item."""
-        return self._joined_reports if self._joined else ()
+        return self._joined_reports if self._joined or self._merged else ()
 
     def stored_batches(self) -> Iterable[Batch]:
         """Return the batch of each event of the last work item. Live and redriven events have none."""
+        if self._merged:
+            return [current.batch for current in self._merged if current.plain_events]
         if self._joined:
             return [current.batch for current in self._joined for _ in current.plain_events]
         return repeat(self._batches[0].batch) if self.stored_ns else ()
@@ -355,6 +322,7 @@ class TaskInputs(ABC):
         self._is_unread_item = self._is_live = False
         self._redriven = None
         self._joined = []
+        self._merged = []
         return WorkItem([], action=self._push_rebuild_gaps)
 
     def _push_rebuild_gaps(self) -> None:
@@ -389,6 +357,7 @@ class TaskInputs(ABC):
             return item
         self._is_unread_item = True
         self._joined = []
+        self._merged = []
         push = partial(
             self._push_all, unread.reports, self._graph.input_time(upcoming.batch) if upcoming else 0
         )
@@ -396,6 +365,8 @@ class TaskInputs(ABC):
 
     async def _next_item(self) -> WorkItem | None:
         self._joined = []
+        self._merged = []
+        self.is_holding = False
         dead = self._graph.dead
         self._record_start()
         if (letter := next(dead.redriven(), None)) is not None and (
@@ -420,18 +391,24 @@ class TaskInputs(ABC):
         if self._batches and self._batches[0].items is None:
             await self._decode(self._batches[0])
         self._record_start()
+        if self._graph.repairs.expects_jitter and self._may_merge and self._is_plain(0):
+            return await self._merged_item()
         if is_new and self._may_read_ahead():
             await self._read_ahead()
         if self._batches and (items := self._batches[0].items):
             return self._joined_item() or items[0]
+        self._expire_skip_rules()
+        return None
+
+    def _expire_skip_rules(self) -> None:
+        graph = self._graph
         if (
-            self._graph.commands.skip_rules
-            and self._graph.replay.rewind is None
+            graph.commands.skip_rules
+            and graph.replay.rewind is None
             and self._log.reachable
             and self.caught_up
         ):
-            self._graph.commands.expire_skip_rules(self._clock.physical.now()[0])
-        return None
+            graph.commands.expire_skip_rules(self._clock.physical.now()[0])
 
     def _revision_item(self, event: Event[Any]) -> WorkItem | None:
         """Return the work item of a redriven event, if that is a correction for a pipeline."""
@@ -487,6 +464,65 @@ class TaskInputs(ABC):
                 break
         self._joined_reports = reports
         return WorkItem(events)
+
+    @property
+    def _may_merge(self) -> bool:
+        """Whether it may take batches in another order than that of the store."""
+        return False
+
+    def _is_plain(self, place: int) -> bool:
+        """Return whether a batch has only valid events of a stream, or a progress report."""
+        if not self._batches or not ((current := self._batches[place]).plain_events or current.plain_report):
+            return False
+        return self._routes.given(current.batch.route) not in self._graph.spec.table_inputs
+
+    async def _merged_item(self) -> WorkItem | None:
+        """Return the events that are due in the order of their times, or wait for one more batch."""
+        batches = self._batches
+        now_s = asyncio.get_running_loop().time()
+        for current in takewhile(lambda own: own.read_s is None, reversed(batches)):
+            current.read_s = now_s
+            if current.items is None:
+                await self._decode(current)
+                return None
+        newest_ns = self._graph.input_time(batches[-1].batch)
+
+        def waited_s(current: CurrentBatch) -> float:
+            stored_s = (newest_ns - self._graph.input_time(current.batch)) / 1e9
+            return max(now_s - (current.read_s or 0), stored_s)
+
+        is_full = len(batches) >= HELD_BATCHES_MAX or len(batches) * batches[-1].batch.count > 64 * EVENTS_MAX
+        is_open = self._is_plain(-1)
+        if is_open and not is_full and waited_s(batches[0]) < HELD_S_MAX - 1e-6:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(HELD_S_MAX - (now_s - (batches[0].read_s or 0))):
+                    await self._poll()
+            self.is_holding = not self._has_arrived
+            return None
+        plain = list(batches)[: None if is_open else -1]
+        due = sum(1 for _ in takewhile(lambda own: waited_s(own) >= HELD_S_MIN, plain))
+        units = merged(plain, max(due, len(plain) // 2 * is_full, 1) if is_open else len(plain), EVENTS_MAX)
+        return self._item_of(units)
+
+    def _item_of(self, units: list[tuple[CurrentBatch, Event[Any] | None]]) -> WorkItem:
+        """Return the first events that are of one input, with the reports among them."""
+        events: list[Event[Any]] = []
+        reports: list[tuple[int, Callable[[], None]]] = []
+        route = None
+        for current, event in units:
+            if event is not None:
+                if (own := self._routes.given(current.batch.route)) is not (route := route or own):
+                    break
+                events.append(event)
+            elif (push := current.plain_report) is not None:
+                reports.append((len(events), push))
+            self._merged.append(current)
+        self._joined_reports = reports
+        if events:
+            return WorkItem(events)
+        self._merged = []
+        assert self._batches[0].items
+        return self._batches[0].items[0]
 
     def _record_start(self) -> None:
         if self._is_new and not self.is_seeking:
@@ -631,13 +667,27 @@ class TaskInputs(ABC):
         elif self._batches:
             if (backlog := self._graph.replay.backlog) is not None and self._graph.replay.rewind is None:
                 backlog.record(self._graph.task, self._batches[0].batch.stored_ns)
-            self._advance(count)
+            (self._advance_merged if self._merged else self._advance)(count)
         else:
             self._done_between_batches()
             self.live.begin_turn()
 
     def _done_between_batches(self) -> None:
         return
+
+    def _advance_merged(self, count: int) -> None:
+        taken = Counter[CurrentBatch]()
+        for current in self._merged:
+            if not count:
+                break
+            taken[current] += 1
+            count -= bool(current.plain_events)
+        for current, size in taken.items():
+            assert current.items
+            if size < (item := current.items[0]).size:
+                current.items[0] = replace(item, events=item.events[size:])
+            else:
+                self._finish(current)
 
     def _advance(self, count: int) -> None:
         while count:

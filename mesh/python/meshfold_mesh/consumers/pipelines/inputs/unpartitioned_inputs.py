@@ -11,7 +11,8 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, SchemaMismatch
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.batch_decoder import BatchDecoder
-from meshfold_mesh.consumers.pipelines.inputs.task_inputs import CurrentBatch, TaskInputs
+from meshfold_mesh.consumers.pipelines.inputs.current_batch import CurrentBatch
+from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
@@ -83,6 +84,10 @@ class UnpartitionedInputs(TaskInputs):
     @property
     def _has_arrived(self) -> bool:
         return self._log_reader.is_ready
+
+    @property
+    def _may_merge(self) -> bool:
+        return self._graph.spec.is_replayable and not self._graph.replay.is_active
 
     def start(self, scope: Scope) -> None:
         """With live inputs, poll in the background.

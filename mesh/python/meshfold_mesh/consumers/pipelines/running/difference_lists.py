@@ -15,12 +15,12 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change, has_same_value, is_partial
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
-from meshfold_mesh.consumers.pipelines.corrections.repair import FinalTimes, RepairOutcome, RepairPlan, repair
+from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, RepairPlan, repair
 from meshfold_mesh.consumers.pipelines.corrections.repairs import EVENTS_PER_REPAIR
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorsTask
 from meshfold_mesh.consumers.pipelines.running.checkpoint_store import CheckpointStore
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.ranges import ALL_KEYS, Range
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FinalTimes, Range
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.protocol.closed_periods import DIFFERENCES_MAX, Difference, DifferencePage, ListDifferences

@@ -517,7 +517,7 @@ class GraphRunner(TaskRunner):
             if item is not None:
                 was_probing |= await steps.work_on(item, self.commit, max(1, self._room_events()))
                 self._repairs.has_news = True
-            elif self.inputs.caught_up:
+            elif self.inputs.caught_up or self.inputs.is_holding:
                 # No event is left that could have caused a crash, so probing can end.
                 steps.caught_up()
             if self.state.replay.is_active:

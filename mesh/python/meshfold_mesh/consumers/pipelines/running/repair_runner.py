@@ -157,6 +157,8 @@ class RepairRunner:
             # Its period was closed meanwhile.
             self._repairs.give_up(0)
             return
+        if not self._repairs.restore(plan, outcome):
+            return
         is_last = not outcome.may_return or self._repairs.invalid.taken[0].attempts > len(RETRIES_NS)
         for event, reason in outcome.failures:
             state.task.add_dead_letter(event, event.route.schema.description, reason)
