@@ -562,7 +562,7 @@ impl Stage {
                 | News::Unread { .. }
                 | News::Missing(_),
             ) if is_queued => Hop::Stop,
-            (_, News::Clock { .. }) if holds(|it| it.busy()) => Hop::Stop,
+            (_, News::Clock { .. }) if holds(Operator::busy) => Hop::Stop,
             _ if self.traits.has_side_results => Hop::Sides,
             _ => Hop::Next,
         }

@@ -105,6 +105,6 @@ pub(crate) fn taint_running(
 ) -> PyResult<()> {
     let scope = scope_of(&keys)?;
     act(py, graph, |engine| {
-        engine.taint_running(stage, scope, times)
+        engine.taint_running(stage, scope, times);
     })
 }

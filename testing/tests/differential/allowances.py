@@ -155,7 +155,8 @@ def _overtaken(plan: Plan) -> Iterator[Span]:
 def _in_order_of_arrival(output: Output) -> list[Span]:
     if all(stage.by_time for stage in output.stages if stage.kind in RUNNING):
         return []
-    return [*affected(output.plan, output.stages, _overtaken(output.plan)), *_late(output)]
+    redriven = _behind_gaps(output) if output.plan.is_redriven else []
+    return [*affected(output.plan, output.stages, _overtaken(output.plan)), *_late(output), *redriven]
 
 
 def _with_wrong_clock(output: Output) -> list[Span]:
