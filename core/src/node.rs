@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use serde::Deserialize;
-use serde_json::Value as Config;
 
 use crate::encoding::BuildError;
 use crate::event::EventId;
@@ -17,7 +16,7 @@ use crate::operator::invalid::{LateSignal, Repaired};
 use crate::operator::progress_tracker::ProgressTracker;
 use crate::operator::traits::{Drops, Expiry, Flow, Keeps, Keying, Traits, Updates, Values};
 use crate::operator::watermark::Beat;
-use crate::operator::{self, Lead, Operator, Out};
+use crate::operator::{self, Lead, Operator, Out, StageSpec};
 use crate::progress::{News, Progress};
 use crate::registry::DROP_REASONS;
 use crate::registry::STATE_PARTIAL;
@@ -54,20 +53,6 @@ pub struct Spec {
 
 fn pipe() -> String {
     "pipe".into()
-}
-
-/// One stage: an operator with its configuration, or a callback.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StageSpec {
-    /// The kind of the operator, or `foreign` for a callback.
-    pub kind: String,
-    /// The configuration of the operator.
-    #[serde(default)]
-    pub with: Config,
-    /// For `foreign`: the index of the callback.
-    #[serde(default)]
-    pub function: usize,
 }
 
 /// One input.

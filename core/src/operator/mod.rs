@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::chunk::{Chunk, Column};
@@ -616,6 +617,20 @@ impl Out {
         let (edge, id) = (item.edge, item.id);
         self.moves.push(Move { edge, id, what });
     }
+}
+
+/// One stage: an operator with its configuration, or a callback.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StageSpec {
+    /// The kind of the operator, or `foreign` for a callback.
+    pub kind: String,
+    /// The configuration of the operator.
+    #[serde(default)]
+    pub with: Config,
+    /// For `foreign`: the index of the callback.
+    #[serde(default)]
+    pub function: usize,
 }
 
 /// Create the operator of a kind. `null` stands for an empty configuration.

@@ -16,10 +16,11 @@ use super::keyed::Key;
 use super::reach::{Bounds, Memory, Reach};
 use super::traits::{Dating, Traits};
 use super::watermark::{Beat, Waiting};
-use super::{BuildError, Chunk, FEEDBACK, Item, Lead, Operator, Out, Ran, StateGaps, Table};
+use super::{
+    BuildError, Chunk, FEEDBACK, Item, Lead, Operator, Out, Ran, StageSpec, StateGaps, Table,
+};
 use crate::format_level::FormatLevel;
 use crate::gap::{AT_WATERMARK, Cause, Gap, Scope};
-use crate::node::StageSpec;
 use crate::origin::WriterId;
 use crate::progress::Progress;
 use crate::registry::ORDER_POSSIBLY_OUT_OF_ORDER;
