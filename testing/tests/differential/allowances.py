@@ -268,6 +268,10 @@ def _early(output: Output) -> list[Span]:
     return affected(plan, output.stages, (Span(device, -inf, inf) for device in devices))
 
 
+def _replayed_corrections(output: Output) -> list[Span]:
+    return _late(output) if output.name == REPLAY and output.has(*TIMERS) else []
+
+
 def _too_early(output: Output) -> list[Span]:
     """Return those of them whose timer may fire before an event that it should have waited for."""
     plan = output.plan
@@ -363,6 +367,12 @@ ALLOWANCES: Final = (
     ),
     Allowance(
         "limit", "without a maximum age, a timer fires by the clock of its writer", (Flaw.EARLY,), _early
+    ),
+    Allowance(
+        "limit",
+        "a new reader takes the replacement of a stamped reading as an event with a time of its own",
+        (Flaw.EARLY,),
+        _replayed_corrections,
     ),
     Allowance(
         "bug",

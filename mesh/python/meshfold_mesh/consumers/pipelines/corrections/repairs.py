@@ -99,6 +99,8 @@ class Repairs:
         #: whether it recomputes all outputs, so that the live graph need not hear of late input
         self.covers_all = False
         self._unsorted_inputs = frozenset[Route[Any]]()
+        #: whether it recomputes results that depend on the order of equal times
+        self._needs_order = False
         #: Results are closed after this time, if it is set.
         self.closed_after_ns: int | None = None
         #: whether this run replays input whose results are stored
@@ -166,6 +168,10 @@ class Repairs:
         self._unsorted_inputs = frozenset(
             own for _, reach in self._outputs.values() for own in reach.unsorted_inputs
         )
+        stages = (step.stage for _, reach in self._outputs.values() for step in reach.steps)
+        self._needs_order = self.covers_all and any(
+            own.needs_order or own.memory == "values" for own in stages
+        )
         set_repaired_outputs(self._graph, recomputed)
         if any(reach.running for _, reach in self._outputs.values()):
             streams = (route for route in wiring.inputs if route not in wiring.table_inputs)
@@ -226,11 +232,14 @@ class Repairs:
 
     def out_of_order(self, route: Route[Any], events: list[Event[Any]]) -> list[Event[Any]]:
         """Return the revisions whose order invalidates results, although they enter the graph."""
-        if self.covers_all and self._retention_ns is not None:
-            # No stage can tell that a replacement belongs before another event with the same time.
-            return [events[at] for at in correction_indices(events) if events[at].replaces]
-        indices = correction_indices(events, additions=True) if route in self._unsorted_inputs else ()
-        return [events[at] for at in indices if Taint.STATE_RECOMPUTED in events[at].taints]
+        is_unsorted = route in self._unsorted_inputs
+        if not (is_unsorted or self._needs_order):
+            return []
+        # No stage can tell that a replacement belongs before the events that were stored after its original.
+        revisions = (events[at] for at in correction_indices(events, additions=is_unsorted))
+        return [
+            own for own in revisions if own.replaces or (is_unsorted and Taint.STATE_RECOMPUTED in own.taints)
+        ]
 
     def check_closed(self, since_ns: int) -> None:
         """Have the closed results from a time on compared with their input, which has changed."""

@@ -5,7 +5,7 @@ Of its **backlog**, which is what is stored then, the graph gets only the curren
 events. That need not be saved: a later run invalidates the results of the remaining ones.
 
 An addition also enters a graph that has results which are not recomputed. If it comes to an unbounded state
-without being sorted, it taints that state, as does a repaired result in a backlog.
+without being sorted, it taints that state, as does a replacement or a repaired result in a backlog.
 """
 
 import contextlib
