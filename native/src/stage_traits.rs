@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use meshfold_core::node::StageSpec;
+use meshfold_core::operator::StageSpec;
 use meshfold_core::operator::traits::{Dating, Drops, Keeps, Traits, Updates};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
