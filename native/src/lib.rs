@@ -122,8 +122,9 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::repairs::{
-        StageReach, begin_batch_run, correct_table, cut_windows, final_times, inherit_key_writers,
-        observed_items, regrouped_keys, set_repaired_outputs, take_batch_failures, take_invalid,
+        StageReach, begin_batch_run, correct_table, cut_windows, final_times, follow_moves,
+        inherit_key_writers, last_regrouped, observed_items, regrouped_keys, set_repaired_outputs,
+        take_batch_failures, take_invalid,
     };
     #[pymodule_export]
     use crate::reports::{

@@ -176,6 +176,33 @@ pub(crate) fn inherit_key_writers(
     }
 }
 
+/// The former and the new full key of an item, and its time.
+type LastItem = (Option<String>, Option<String>, i64);
+
+/// See `KeyWriters::last_items`.
+#[pyfunction]
+pub(crate) fn last_regrouped(graph: &GraphBase, place: (u32, usize)) -> Vec<LastItem> {
+    let items = (graph.state().engine.key_writers(place)).map(|it| it.last_items());
+    let text = |key: Option<std::sync::Arc<str>>| key.as_deref().map(String::from);
+    (items.into_iter().flatten())
+        .map(|(former, key, time)| (text(former), text(key), time))
+        .collect()
+}
+
+/// See `KeyWriters::follow`.
+#[pyfunction]
+pub(crate) fn follow_moves(
+    py: Python<'_>,
+    graph: &GraphBase,
+    place: (u32, usize),
+    items: Vec<LastItem>,
+) -> PyResult<()> {
+    let items: Vec<_> = (items.into_iter())
+        .map(|(former, key, time)| (former.map(Into::into), key.map(Into::into), time))
+        .collect();
+    act(py, graph, |engine| engine.follow_moves(place, &items))
+}
+
 /// Return those of the events of a batch run for which a stage has failed since the last call, with the reasons.
 #[pyfunction]
 pub(crate) fn take_batch_failures<'py>(

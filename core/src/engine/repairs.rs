@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::turn::{Load, Work};
 use super::{Engine, Kind};
 use crate::event::{Event, EventId, Tag};
 use crate::gap::{Gap, Scope, TIMES};
@@ -11,7 +12,7 @@ use crate::node::Sink;
 use crate::operator::Cuts;
 use crate::operator::batch_run::{BatchRun, Observed};
 use crate::operator::invalid::{FinalTimes, Repaired, StagePlace};
-use crate::operator::key_writers::KeyWriters;
+use crate::operator::key_writers::{KeyWriters, LastItem};
 use crate::operator::traits::{Keeps, Keying, Traits};
 
 /// The time of storage in a batch run. No event is ahead of it, and no origin ends by it.
@@ -105,6 +106,23 @@ impl Engine {
     /// Return a stage if it is such a `key_by`.
     pub fn key_writers(&mut self, (id, stage): StagePlace) -> Option<&mut KeyWriters> {
         self.nodes.get_mut(&id)?.operator(stage)?.key_writers()
+    }
+
+    /// See `KeyWriters::follow`.
+    pub fn follow_moves(&mut self, (node, stage): StagePlace, items: &[LastItem]) {
+        self.settle_leads();
+        let operator = self.nodes.get_mut(&node).and_then(|it| it.operator(stage));
+        if let Some(writers) = operator.and_then(|it| it.key_writers()) {
+            (items.iter()).for_each(|item| writers.follow(item, &mut self.out));
+        }
+        // The work pushed last is done first.
+        let news = self.out.progress.drain(..).rev();
+        self.stack.extend(news.map(|(_, progress)| Work {
+            node,
+            stage: stage + 1,
+            port: 0,
+            load: Load::Progress(Box::new(progress)),
+        }));
     }
 
     /// Return the outputs that the results of a stage with some keys can affect.

@@ -3,7 +3,8 @@
 //! It remembers which new keys the items of each **former** key have got. So it can tell the later stages when an origin
 //! has left a key, and give the gap of a former key the right new ones. `watermark/own_keys.rs` has their part.
 //!
-//! Invariant: an origin leaves a key only after an item that shows the move, and only if no other former key has it.
+//! Invariant: an origin leaves a key only after an item that shows the move, be it in a repair, and only if no other former
+//! key has it.
 
 use std::collections::BTreeMap;
 
@@ -157,6 +158,9 @@ impl Former {
     }
 }
 
+/// The last item of a former key in a batch run: that key, its new one, and its time.
+pub type LastItem = (Key, Key, i64);
+
 /// See the module.
 #[allow(missing_debug_implementations, reason = "its table may be large")]
 pub struct KeyWriters {
@@ -165,6 +169,8 @@ pub struct KeyWriters {
     formers: Keyed<Former>,
     /// How many former keys of an origin have a key at present.
     counts: BTreeMap<(Key, OriginId), usize>,
+    /// In a batch run: the new key and the time of the last item of each former key.
+    last_items: BTreeMap<Key, (Key, i64)>,
 }
 
 pub(super) fn build(expr: Option<Expr>) -> Box<dyn Operator> {
@@ -172,6 +178,7 @@ pub(super) fn build(expr: Option<Expr>) -> Box<dyn Operator> {
         expr,
         formers: Keyed::new(keys_default()),
         counts: BTreeMap::new(),
+        last_items: BTreeMap::new(),
     })
 }
 
@@ -232,6 +239,37 @@ impl KeyWriters {
     pub fn inherit(&mut self, formers: Vec<(Key, Former)>) {
         for (key, former) in formers {
             self.formers.touch_or(&key, || former);
+        }
+    }
+
+    /// Return what a batch run has seen, for `follow` in the live graph.
+    pub fn last_items(&self) -> Vec<LastItem> {
+        let all = self.last_items.iter();
+        (all.map(|(former, (key, time))| (former.clone(), key.clone(), *time))).collect()
+    }
+
+    /// Move a former key if a repair has given its last item another key. Its device may never send a further one.
+    pub(crate) fn follow(&mut self, (former, key, time): &LastItem, out: &mut Out) {
+        let Some(known) = self.formers.get(former).map(|entry| &entry.state) else {
+            return;
+        };
+        let (keys, mut origins): (Vec<_>, Vec<_>) = known.present().unzip();
+        if keys.contains(key) || known.stays.iter().flatten().any(|stay| stay.last > *time) {
+            return;
+        }
+        origins.sort();
+        origins.dedup();
+        let left = self.change(former, |known| {
+            for origin in &origins {
+                known.record(*origin, key, *time);
+            }
+        });
+        self.repeat_gaps(former, *time, out);
+        for origin in origins {
+            tell(origin, 0, News::Writes(key.clone(), News::MOVED), out);
+        }
+        for (key, origin) in left {
+            tell(origin, 0, News::Writes(key, News::LEFT), out);
         }
     }
 
@@ -413,6 +451,9 @@ impl Operator for KeyWriters {
         item.origin.flags &= !ORDERED;
         let (origin, time) = (&item.origin, item.time);
         let ids = || std::iter::once(origin.counted()).chain(origin.ids().skip(1));
+        if out.batch.is_some() {
+            self.last_items.insert(former.clone(), (key.clone(), time));
+        }
         let (mut has_changed, mut after) = (false, NOTHING);
         let mut left = self.change(&former, |known| {
             // Without a device and a key, nothing tells a move from the next meter of a gateway.

@@ -141,6 +141,52 @@ async def test_a_missing_contract_taints_only_the_customer_of_its_meter(
     assert await results(mesh, HOURS) == {"ann": [2.0, 1.0], "bob": [1.0, 1.0]}
 
 
+@pytest.mark.parametrize("returns", [True, False], ids=["returns", "stays dead"])
+async def test_the_wait_for_a_dead_meter_follows_a_corrected_contract(
+    simulated_mesh: SimulatedMesh, returns: bool
+) -> None:
+    mesh = simulated_mesh
+    kwh = mf.route("{meter}/power/readings", float, retention="90d")
+    contracts = mf.route("office/power/contracts", str, retention="90d")
+
+    async def app(node: mf.Node, stop: asyncio.Event) -> None:
+        joined = node.pipe(kwh).lookup_join(contracts, key_by=(mf.device, mf.key))
+        keyed = joined.key_by(lambda pair: pair[1], waits_for="writers").map(lambda pair: pair[0])
+        keyed.tumbling_window("1d", aggregate=mf.sum_()).into(DAYS, name="days")
+
+    node, *_ = await mesh.start(("office", app), "flat", "shop", "garage")
+
+    async def read(meter: str, *hours: int) -> None:
+        own = await mesh.until(lambda: mesh.node(meter))
+        await own.publish_many(
+            kwh.of(meter), [1.0] * len(hours), times=[PAST + hour * HOUR for hour in hours]
+        )
+        await mesh.advance(10)
+
+    for meter, customer in (("flat", "ann"), ("shop", "bob"), ("garage", "ann")):
+        await node.publish(contracts, customer, key=meter, time=PAST)
+        await mesh.advance(5)
+        await read(meter, 1, 5, 9)
+    mesh.kill("garage")
+    await node.publish(contracts, "bob", key="garage", time=PAST + 4 * HOUR)
+    await mesh.advance(30)
+    await mesh.restart("office")
+    await read("flat", 25)
+    await read("shop", 25)
+    await mesh.advance(30)
+    assert await results(mesh, DAYS) == {"ann": [4.0]}
+
+    if returns:
+        await mesh.restart("garage")
+        await read("garage", 13, 25)
+    else:
+        await mesh.skip("9d")
+        await read("flat", 26)
+        await read("shop", 26)
+    await mesh.advance(60)
+    assert await results(mesh, DAYS) == {"ann": [4.0], "bob": [6.0 if returns else (5.0,)]}
+
+
 async def test_status_suggests_the_choice_if_a_meter_holds_back_other_keys(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -12,6 +12,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.corrections.batch_run import BatchRun, StoredInput
 from meshfold_mesh.consumers.pipelines.corrections.extent import Extent, Needs
+from meshfold_mesh.consumers.pipelines.corrections.key_writers import LastKeys, last_keys
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.running_states import RecomputedState, RunningStates
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
@@ -62,6 +63,7 @@ class Recomputed(NamedTuple):
     needed_since_of: dict[Route[Any], int]
     #: for each stage in `Reach.running`, if the repair has `RunningStates`
     states: Sequence[RecomputedState] = ()
+    last_keys: LastKeys = ()
 
 
 async def recompute(
@@ -275,6 +277,7 @@ class _Recomputation:
                 )
                 for step, heads in zip(run.reach.running, self._heads, strict=False)
             ],
+            last_keys(run.reach),
         )
 
 

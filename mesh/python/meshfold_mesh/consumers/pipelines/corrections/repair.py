@@ -19,7 +19,7 @@ from meshfold_mesh.consumers.pipelines.corrections.difference import (
     updates_between,
     with_earlier_versions,
 )
-from meshfold_mesh.consumers.pipelines.corrections.key_writers import gaps_of_producer
+from meshfold_mesh.consumers.pipelines.corrections.key_writers import LastKeys, gaps_of_producer
 from meshfold_mesh.consumers.pipelines.corrections.present import (
     Present,
     last_by_key,
@@ -145,6 +145,7 @@ class RepairOutcome:
     present: list[Present] = field(default_factory=list[Present])
     #: the running states for the live graph. None if it could not recompute them
     states: Sequence[RecomputedState] | None = None
+    last_keys: LastKeys = ()
     #: the differences in a closed period
     closed: list[Change] = field(default_factory=list[Change])
     #: the results that stay wrong or missing, because they are of an earlier version, or input is gone
@@ -240,6 +241,7 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     outcome = RepairOutcome(
         may_return=inputs.has_losses or bool(stored.losses),
         failures=recomputed.failures,
+        last_keys=recomputed.last_keys,
         events=inputs.events + len(stored.events),
         lookback_ns=plan.results.since_ns - max(recomputed.needed_since_ns, 0),
     )

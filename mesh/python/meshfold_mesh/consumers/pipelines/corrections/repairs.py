@@ -4,7 +4,8 @@ This module uses no network. Call its methods between steps.
 
 Invariants:
 - A range enters the checkpoint that passes its cause, and leaves with the one that has its corrections.
-- A repair changes only running state in the live graph, and its own results invalidate nothing.
+- In the live graph, a repair changes only running state and the writers of keys.
+- The results of a repair invalidate nothing.
 - The live graph may hold a wrong value for a range that is still open. Its result is provisional or tainted
   until a repair has checked it.
 """
@@ -32,7 +33,11 @@ from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
     InvalidRanges,
     State,
 )
-from meshfold_mesh.consumers.pipelines.corrections.key_writers import affected_by_missing
+from meshfold_mesh.consumers.pipelines.corrections.key_writers import (
+    affected_by_missing,
+    follow_keys,
+    tracking,
+)
 from meshfold_mesh.consumers.pipelines.corrections.past import Past
 from meshfold_mesh.consumers.pipelines.corrections.pending_changes import PendingChanges
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
@@ -444,7 +449,8 @@ class Repairs:
                 results = results._replace(until_ns=min(results.until_ns, end_ns))
             final = self._final(address, results.keys)
             is_erasure = any(own.producer == ERASED for own in taken)
-            if results.since_ns > final.latest_ns and not (is_marking or is_erasure or reach.has_updates):
+            is_urgent = is_marking or is_erasure or reach.has_updates or bool(tracking(reach))
+            if results.since_ns > final.latest_ns and not is_urgent:
                 self._finish()
                 for own in taken:
                     waits = replace(own, state="open", final_ns=own.results.since_ns, attempts=0)
@@ -530,7 +536,8 @@ class Repairs:
             self.invalid.add(again, self._now_ns(), wait_ns=wait_ns)
 
     def restore(self, plan: RepairPlan, outcome: RepairOutcome) -> bool:
-        """Give the live graph the running states of a repair. Return False if that has to be repeated."""
+        """Give the live graph the states of a repair. Return False if that has to be repeated."""
+        follow_keys(plan.reach, outcome.last_keys)
         states = plan.states
         taken = self.invalid.taken
         if states is None:
