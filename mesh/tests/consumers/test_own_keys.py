@@ -141,6 +141,40 @@ async def test_a_missing_contract_taints_only_the_customer_of_its_meter(
     assert await results(mesh, HOURS) == {"ann": [2.0, 1.0], "bob": [1.0, 1.0]}
 
 
+@pytest.mark.parametrize("regroups", [True, False], ids=["by customer", "by meter"])
+async def test_a_late_contract_ends_the_warning_of_many_readings(
+    simulated_mesh: SimulatedMesh, regroups: bool
+) -> None:
+    mesh = simulated_mesh
+    kwh = mf.route("{meter}/power/readings", float, retention="90d")
+    contracts = mf.route("office/power/contracts", str, retention="90d")
+
+    async def app(node: mf.Node, stop: asyncio.Event) -> None:
+        pipe = node.pipe(kwh).lookup_join(contracts, key_by=(mf.device, mf.key))
+        pipe = pipe.key_by(lambda pair: pair[1], waits_for="writers") if regroups else pipe
+        pipe.map(lambda pair: pair[0]).tumbling_window("1d", aggregate=mf.sum_()).into(DAYS, name="days")
+
+    async def warnings() -> list[str]:
+        await mesh.advance(60)
+        return [line for line in (await mesh.status()).warnings if "without a table row" in line]
+
+    node, *meters = await mesh.start(("office", app), "flat", "shop")
+    await node.publish(contracts, "ann", key="flat", time=PAST)
+    times = [PAST + 1 + number * HOUR // 10 for number in range(700)]
+    for meter in meters:
+        await meter.publish_many(kwh.of(meter.name), [1.0] * len(times), times=times)
+    assert await warnings()
+    await node.publish(contracts, "bob", key="shop", time=PAST + 48 * HOUR)
+    assert await warnings()
+    await node.publish(contracts, "bob", key="shop", time=PAST)
+    await mesh.advance(30)
+    # An open window gets the readings when it ends.
+    for meter in meters:
+        await meter.publish(kwh.of(meter.name), 1.0, time=PAST + 73 * HOUR)
+    assert not await warnings()
+    assert sorted(event.value for event in await node.history(DAYS)) == [220.0] * 2 + [240.0] * 4
+
+
 @pytest.mark.parametrize("returns", [True, False], ids=["returns", "stays dead"])
 async def test_the_wait_for_a_dead_meter_follows_a_corrected_contract(
     simulated_mesh: SimulatedMesh, returns: bool

@@ -359,6 +359,17 @@ class GapRecords(msgspec.Struct, array_like=True):
         """Return the times of the events that a stage has dropped, as for a missing row."""
         return {own.until_ns for own in self.records.values() if own.cause == "dropped"}
 
+    def end_dropped(self, until_ns: int, is_checked: Callable[[Range], bool]) -> None:
+        """Shorten the merged records of dropped events, because a repair has dropped none up to a time.
+
+        :param is_checked: returns whether it has had the first event of a record
+        """
+        for name, own in list(self.records.items()):
+            if name.startswith(b"dropped ") and is_checked(own.missing._replace(until_ns=own.since_ns)):
+                own.since_ns = max(own.since_ns, until_ns + 1)
+                if own.since_ns > own.until_ns:
+                    del self.records[name]
+
     def has(self, name: bytes, gap_id: int) -> bool:
         """Return whether a gap has a record of its own."""
         return self._name(name, gap_id) in self.records

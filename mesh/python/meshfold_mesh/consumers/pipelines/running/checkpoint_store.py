@@ -152,6 +152,11 @@ class CheckpointStore:
             writer_gaps=[(producer, own) for producer, gap in of_writers for own in _gaps(route, [gap])],
         )
 
+    @property
+    def read_until_ns(self) -> int:
+        """The time up to which it has read all inputs."""
+        return min((own.until_ns for own in self._inputs.values()), default=0)
+
     async def read_input(self, route: Route[Any], selected: Range) -> StoredRange:
         """See `Store.read_input`. Dead letters are gaps, because one may have crashed the process."""
         state = self._state

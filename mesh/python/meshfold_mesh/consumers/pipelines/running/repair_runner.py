@@ -2,12 +2,11 @@
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
-from meshfold_core.model.event import Event
 from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.gap_records import Uncorrected
@@ -17,7 +16,7 @@ from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, 
 from meshfold_mesh.consumers.pipelines.corrections.repairs import RETRIES_NS
 from meshfold_mesh.consumers.pipelines.running.checkpoint_store import CheckpointStore
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.ranges import key_text
+from meshfold_mesh.consumers.ranges import Range, joined_key, key_text
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_native import Gap
@@ -142,7 +141,8 @@ class RepairRunner:
                 async with self._between_steps:
                     if self._repairs.invalid.taken:
                         self._end(plan, outcome)
-                        self._fill(store.dropped if outcome.is_complete else [], plan)
+                        if outcome.is_complete and len(self._state.spec.outputs) == 1:
+                            self._fill(store, plan)
             self._wake()
 
     def _failed(self, error: MeshfoldError) -> None:
@@ -174,10 +174,20 @@ class RepairRunner:
         state.recorder.report(plan.output, outcome.gaps)
         self._repairs.end(plan, outcome)
 
-    def _fill(self, events: Sequence[Event[Any]], plan: RepairPlan) -> None:
+    def _fill(self, store: CheckpointStore, plan: RepairPlan) -> None:
         """End the gaps of the events whose rows have arrived since."""
         state = self._state
-        for event in events if len(state.spec.outputs) == 1 else ():
+
+        def is_checked(first: Range) -> bool:
+            since_ns = plan.reach.affected(first).since_ns
+            # A record names only a device. One that has events without a key is taken to have no others.
+            return any(
+                own.keys.has(joined_key(first.keys.device, None)) and own.since_ns <= since_ns
+                for own in plan.ranges
+            )
+
+        state.commands.gaps.end_dropped(min(store.read_until_ns, plan.results.until_ns), is_checked)
+        for event in store.dropped:
             key = key_text(event)
             gap = Gap("dropped", event.time, event.time, scope="key", key=key)
             has_gap = state.commands.gaps.has(producer_key(event.route.tag, event.producer), gap.id)
