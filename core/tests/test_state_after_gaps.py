@@ -98,6 +98,25 @@ def test_a_state_that_has_expired_during_a_gap_taints_the_backlog() -> None:
     assert consumer.results == [("a", 1), ("a", 1, "partial")]
 
 
+def test_a_late_event_taints_an_expiring_state_for_as_long_as_that_lives() -> None:
+    consumer = Consumer(lambda pipe: pipe.take(100, expire="3s"))
+    for at in (0, 3, 6):
+        consumer.publish("a", at)
+    consumer.report("a", 6, Report().gap(Gap("late", START + S, START + S)))
+    for at in (9, 20, 21):
+        consumer.publish("a", at)
+    assert consumer.results[3:] == [("a", 1, "partial"), ("a", 1), ("a", 1)]
+
+
+def test_a_new_state_is_not_tainted_by_a_late_event_of_an_expired_one() -> None:
+    consumer = Consumer(lambda pipe: pipe.take(100, expire="3s"))
+    consumer.publish("a", 0)
+    consumer.report("a", 6, Report().gap(Gap("late", START + S, START + S)))
+    for at in (20, 21):
+        consumer.publish("a", at)
+    assert consumer.results == [("a", 1)] * 3
+
+
 def test_a_missing_event_would_have_extended_the_empty_windows_of_its_key() -> None:
     consumer = Consumer(
         lambda pipe: sums(pipe.tumbling_window("1s", aggregate=mf.count(), empty=True, expire="12s"))

@@ -156,6 +156,14 @@ impl Operator for Expiring {
         if self.watermarks.has_given_up(&item.key, item.time) {
             item.mark(crate::registry::STATE_PARTIAL);
         }
+        if let Some(gaps) = self
+            .stage
+            .state_gaps(port)
+            .filter(|it| port == 0 && !it.gaps.is_empty())
+        {
+            let last = self.last.get(&item.key).map(|entry| entry.state);
+            gaps.continues = Some(last.is_some_and(|it| item.time.saturating_sub(it) <= self.ns));
+        }
         let has_tables = self.traits.expiry == Expiry::Tables;
         for key in self.stage.keys_of(port, &item) {
             self.renew(&key, &item, out);

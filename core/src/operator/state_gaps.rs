@@ -21,6 +21,8 @@ pub struct StateGaps {
     tainted: Keyed<u64>,
     /// After so much event time without an item, a key has no state, ns.
     pub(super) expire: i64,
+    /// Whether the present item continues such a state. That may have begun before a late event, however long ago.
+    pub(super) continues: Option<bool>,
 }
 
 impl Default for StateGaps {
@@ -29,8 +31,13 @@ impl Default for StateGaps {
             gaps: Gaps::default(),
             tainted: Keyed::new(KEYS_MAX),
             expire: i64::MAX,
+            continues: None,
         }
     }
+}
+
+fn is_late(gap: &Gap) -> bool {
+    matches!(gap.cause, Cause::Late | Cause::LateVersion)
 }
 
 impl StateGaps {
@@ -70,9 +77,16 @@ impl StateGaps {
         };
         let may_go_back = !item.origin.has(DERIVED | ORDERED);
         let mut is_older = false;
-        let new = self.not_passed(source, item.time.saturating_sub(self.expire), i64::MAX);
+        let first = item.time.saturating_sub(self.expire);
+        if self.continues == Some(false) {
+            self.pass_expired(source, first);
+        }
+        let new = self.not_passed(source, i64::MIN, i64::MAX);
         let new = new.filter(|(_, gap)| {
-            let is_past = may_go_back && matches!(gap.cause, Cause::Late | Cause::LateVersion);
+            if !(gap.overlaps(first, i64::MAX) || (is_late(gap) && self.continues == Some(true))) {
+                return false;
+            }
+            let is_past = may_go_back && is_late(gap);
             is_older |= is_past && last < gap.since;
             is_past || gap.since <= last
         });
@@ -88,6 +102,17 @@ impl StateGaps {
             self.tainted.touch(&item.key).state = newest;
         }
         is_older || item.time > until
+    }
+
+    /// Record that a new state does not depend on the late events before a time.
+    fn pass_expired(&mut self, source: Source<'_>, first: i64) {
+        let open = self.not_passed(source, first, i64::MAX);
+        let open = open.map(|(number, _)| *number).min().unwrap_or(u64::MAX);
+        let all = self.not_passed(source, i64::MIN, i64::MAX);
+        let passed = all.filter(|(number, gap)| *number < open && is_late(gap));
+        if let Some(newest) = passed.map(|(number, _)| *number).max() {
+            self.tainted.touch(source.key).state = newest;
+        }
     }
 
     /// Iterate over the gaps of a key between two times that no item of it has passed, with their numbers.
