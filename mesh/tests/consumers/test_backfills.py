@@ -127,10 +127,10 @@ async def test_a_rewind_counts_a_backfill_that_the_pipeline_has_not_read(
     if case != "behind":
         await mesh.start(("centre", depot.centre))
     await mesh.advance(30)
-    expected = [1, 2] * (case != "since") + [100, 51, 52, 53]
+    expected = [1, 2, 100, 51, 52, 53]
     assert await final_values(depot.node) == expected
     assert await final_values(depot.node, DAILY) == expected
-    assert ("gaps" in await findings(mesh)) == (case == "since")
+    assert "gaps" not in await findings(mesh)
 
 
 def _damaged(codec: Codec[Any], data: bytes) -> bytes:
@@ -163,8 +163,8 @@ async def test_unread_input_repeats_no_results_without_need(simulated_mesh: Simu
         await follow_status(mesh)
         assert await final_values(depot.node) == [1, 50, 51]
     else:
-        # That event is late in each replay.
-        assert seen == (once if case == "in order" else [*once, (50, True), (51, True)])
+        # A repair adds the window of that event.
+        assert seen == (once if case == "in order" else [*once, (-400_000, True)])
 
 
 async def test_a_total_counts_the_archive_of_a_device_that_was_not_the_first(
