@@ -113,7 +113,9 @@ impl Engine {
         self.settle_leads();
         let operator = self.nodes.get_mut(&node).and_then(|it| it.operator(stage));
         if let Some(writers) = operator.and_then(|it| it.key_writers()) {
-            (items.iter()).for_each(|item| writers.follow(item, &mut self.out));
+            for item in items {
+                writers.follow(item, &mut self.out);
+            }
         }
         // The work pushed last is done first.
         let news = self.out.progress.drain(..).rev();
