@@ -169,6 +169,7 @@ async def test_why_names_the_node_and_the_consumer_of_an_output(
     await job.start()
     reader = await mesh.start("reader")
     await job.store(1)
+    await job.has_done(1)
     (result,) = await reader.history(RESULTS)
     cause = await reader.diagnostics.why(result.id)
     assert (cause.node, cause.task, cause.causes[0].route) == ("worker", "job/main", NUMBERS.text)
