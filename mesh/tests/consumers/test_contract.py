@@ -280,7 +280,7 @@ async def test_rule_7_adding_and_removing_failover_keeps_offset_state_and_dead_l
     await job.has_done(3)
     job.error = rejecting()
     await job.command("redrive")
-    await job.has_done(*[9] * dead)
+    await job.has_redriven(*[9] * dead)
     assert job.has_counted_each_once()
     assert (await job.listed(), await problems(job)) == (IDLE, [])
 
@@ -318,7 +318,7 @@ async def test_rule_8_a_new_node_continues_after_a_stop_and_after_a_kill(job: Jo
     await job.mesh.advance(3)
     job.error = rejecting()
     await job.command("redrive")
-    await job.has_done(*[9] * dead)
+    await job.has_redriven(*[9] * dead)
     assert job.has_counted_each_once()
     assert {row["node"] for row in (await job.command("show")).json["consumers"]} == {"pod-3"}
 

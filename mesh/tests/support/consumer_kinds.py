@@ -210,6 +210,18 @@ class Job:
         assert sorted(self.done) == sorted(numbers)
         self.done.clear()
 
+    async def has_redriven(self, *numbers: int) -> None:
+        """The same for dead letters that other numbers have followed. A repair puts them into the count."""
+        if self.kind != "map":
+            return await self.has_done(*numbers)
+        await self.mesh.advance(10)
+        stored = sorted(await self.source.history(RESULTS), key=lambda event: (event.time, event.value))
+        assert not any("STATE_PARTIAL" in event.taints for event in stored)
+        self._results = [event.value for event in stored]
+        assert sorted(value % BASE for value in self._results if value % BASE in numbers) == sorted(numbers)
+        self.done.clear()
+        return None
+
     def counts(self) -> list[list[int]]:
         """Return the counts in all results so far, for each key."""
         results = [divmod(result, BASE) for result in self._results]

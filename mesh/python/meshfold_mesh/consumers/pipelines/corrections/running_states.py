@@ -17,7 +17,7 @@ from meshfold_core.operators.operator import fold_at
 from meshfold_mesh.consumers.pipelines.corrections.batch_run import BatchRun
 from meshfold_mesh.consumers.pipelines.corrections.heads import Head, Heads
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach, Step
-from meshfold_mesh.consumers.ranges import FIRST_NS, FinalTimes, Keys, Range
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, FinalTimes, Keys, Range
 from meshfold_native import begin_tail, copy_keys, end_tail, feed_tail, taint_running
 
 __all__ = ("RecomputedState", "Restoration", "RunningStates")
@@ -138,7 +138,7 @@ class RunningStates:
 
     def taint(self, results: Range, final_ns: int) -> Restoration:
         """Taint the states instead, and the results that are not final after a time."""
-        until_ns = max(self.wrong_until_ns, results.since_ns)
+        until_ns = min(max(self.wrong_until_ns, results.since_ns), LAST_NS - 1)
         since_ns = min(max(results.since_ns, final_ns + 1), until_ns + 1)
         steps: Sequence[Step] = self._reach.running[self._right :]
         for step in steps:
