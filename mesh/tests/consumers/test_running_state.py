@@ -157,6 +157,23 @@ async def test_jitter_between_devices_causes_no_corrections(simulated_mesh: Simu
     assert seen[-1][1] < last_ns + 2 * SECOND
 
 
+async def test_merged_events_keep_their_devices(simulated_mesh: SimulatedMesh) -> None:
+    def build(node: mf.Node) -> None:
+        known = node.pipe(FUEL).filter((mf.device == "truck-1") | (mf.device == "truck-2"))
+        known.key_by(lambda _: "all").scan(mf.sum_()).into(USED, name="used")
+
+    depot, *trucks = await simulated_mesh.start(("depot", app_of(build)), "truck-1", "truck-2")
+    await simulated_mesh.advance(5)
+    readings = {}
+    for number in range(10):
+        truck = trucks[number % 2]
+        event = await truck.publish(FUEL.of(truck.name), 100 ** (number % 2))
+        readings[event.time] = event.value
+        await simulated_mesh.advance(0.05)
+    await simulated_mesh.advance(10)
+    assert await rows(depot, USED) == totals(readings)
+
+
 async def test_a_key_with_one_writer_does_not_wait(simulated_mesh: SimulatedMesh) -> None:
     app = app_of(lambda node: node.pipe(FUEL).scan(mf.sum_()).into(USED, name="used"))
     depot, *trucks = await simulated_mesh.start(("depot", app), "truck-1", "truck-2")

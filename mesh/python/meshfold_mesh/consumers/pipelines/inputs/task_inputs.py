@@ -203,6 +203,9 @@ class TaskInputs(ABC):
     def stored_times(self) -> list[int]:
         """Return when each event of the last work item was stored, if it has several batches."""
         input_time = self._graph.input_time
+        if self._merged:
+            # That time must not go back.
+            return [input_time(self._batches[0].batch) for current in self._merged if current.plain_events]
         return [input_time(current.batch) for current in self._joined for _ in current.plain_events]
 
     def joined_reports(self) -> JoinedReports:
