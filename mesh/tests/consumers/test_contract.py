@@ -280,7 +280,7 @@ async def test_rule_7_adding_and_removing_failover_keeps_offset_state_and_dead_l
     await job.has_done(3)
     job.error = rejecting()
     await job.command("redrive")
-    await job.has_redriven(*[9] * dead)
+    await job.has_done(*[9] * dead)
     assert job.has_counted_each_once()
     assert (await job.listed(), await problems(job)) == (IDLE, [])
 

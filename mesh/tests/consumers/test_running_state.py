@@ -172,6 +172,7 @@ async def test_merged_events_keep_their_devices(simulated_mesh: SimulatedMesh) -
         await simulated_mesh.advance(0.05)
     await simulated_mesh.advance(10)
     assert await rows(depot, USED) == totals(readings)
+    assert len(await depot.history(USED, replaced=True)) == len(readings)
 
 
 async def test_a_key_with_one_writer_does_not_wait(simulated_mesh: SimulatedMesh) -> None:

@@ -212,7 +212,7 @@ class Job:
 
     async def has_redriven(self, *numbers: int) -> None:
         """The same for dead letters that other numbers have followed. A repair puts them into the count."""
-        if self.kind != "map":
+        if self.kind != "map" or self.place == "partitions":
             return await self.has_done(*numbers)
         await self.mesh.advance(10)
         stored = sorted(await self.source.history(RESULTS), key=lambda event: (event.time, event.value))

@@ -202,6 +202,9 @@ class TaskGraph:
             past.closed_ns = max(past.closed_ns, next_ns)
             if newest_ns is not None:
                 past.record_time(0, 0)
+            if self.head.stored_ns:
+                # Otherwise a late or redriven event would enter a running state without any result.
+                past.state_ns = max(past.state_ns, self.head.stored_ns)
         elif past.version != task.wiring.program:
             past.kept_ns = max(past.kept_ns, next_ns)
             self.is_edited = True

@@ -30,7 +30,7 @@ class Past(msgspec.Struct, array_like=True):
     #: Repairs may have looked up rows for earlier events, which the live lookups do not know.
     repaired_ns: int = FIRST_NS
     #: Running state that has begun with input stored up to this time cannot be recomputed, because a function
-    #: has been edited since, or the task could not correct its results yet.
+    #: has been edited since, the task has had another producer, or it could not correct its results yet.
     state_ns: int = FIRST_NS
 
     def record_time(self, time_ns: int, stored_ns: int) -> None:
