@@ -7,7 +7,7 @@ use crate::operator::keyed::{Key, Keyed, keys_default};
 use crate::operator::sorted::Sorted;
 use crate::operator::watermark::SECOND;
 use crate::operator::{Chunk, Item, Out, Table};
-use crate::origin::WriterId;
+use crate::origin::{SHARED, WriterId};
 use crate::progress::SKEW_MAX;
 
 /// The most items of a key that a repair reads.
@@ -22,6 +22,8 @@ const CLOCK_SET: i64 = 978_307_200_000_000_000;
 
 /// `Row::writer` of a key that only a repair has seen.
 const NO_WRITER: u16 = 0;
+/// The bit of `Row::writer` that is set while no other writer may have the key.
+const ALONE: u16 = 1;
 
 /// The rows of `Heads::facts`. Over all states that have ended: the least `Row::first` and `Row::stored`.
 const FIRST: u8 = 0;
@@ -124,7 +126,7 @@ pub(super) struct Heads {
 
 fn writer_of(writer: WriterId) -> u16 {
     let both = u64::from_le_bytes(writer.route) ^ u64::from_be_bytes(writer.producer);
-    (both ^ (both >> 32)) as u16 | 1
+    (both ^ (both >> 32)) as u16 | ALONE
 }
 
 impl Heads {
@@ -200,7 +202,11 @@ impl Heads {
         if time >= before.last {
             row.writer = writer;
         }
-        if ![writer, NO_WRITER].contains(&before.writer)
+        if before.writer != writer || item.origin.has(SHARED) {
+            row.writer &= !ALONE;
+        }
+        if before.writer != NO_WRITER
+            && before.writer | ALONE != writer
             && time.abs_diff(before.last) <= JITTER.unsigned_abs()
         {
             self.change_fact(MIXED, 0, i64::max);
@@ -223,7 +229,7 @@ impl Heads {
     #[cold]
     fn place_before(&mut self, item: &Item, before: Row, out: &Out) -> Place {
         let step = self.fact(STEP_SINCE).zip(self.fact(STEP_UNTIL));
-        let is_set_back = before.writer == writer_of(item.origin.id.writer())
+        let is_set_back = before.writer | ALONE == writer_of(item.origin.id.writer())
             && item.origin.published == 0
             && step.is_some_and(|(since, until)| (since..=until).contains(&item.time));
         // Otherwise one wrong date, or a clock that was set back, would make all further items late.
@@ -264,7 +270,7 @@ impl Heads {
     pub(super) fn run_of(&self, chunk: &Chunk) -> Option<Run> {
         let row = self.rows.get(&None)?.state;
         let is_plain = chunk.keys.is_none() && self.expire.is_none();
-        if !is_plain || row.writer != writer_of(chunk.common.origin.id.writer()) {
+        if !is_plain || row.writer | ALONE != writer_of(chunk.common.origin.id.writer()) {
             return None;
         }
         let mut times = (0..chunk.len()).map(|at| chunk.times.get(at));
@@ -343,9 +349,13 @@ impl Heads {
 
     /// Return the keys that have had an item after the start of a writer's gap, each with the time of its last.
     pub(super) fn after(&self, writer: WriterId, gap: &Gap) -> Vec<(Key, i64)> {
-        let has_all = gap.scope != Scope::Writer || self.fact(MIXED).is_some();
+        let is_mixed = self.fact(MIXED).is_some();
         let mut rows = Self::of(&self.rows, &gap.scope);
-        rows.retain(|(_, row)| has_all || row.writer == writer_of(writer));
+        rows.retain(|(_, row)| {
+            gap.scope != Scope::Writer
+                || row.writer | ALONE == writer_of(writer)
+                || (is_mixed && row.writer & ALONE == 0)
+        });
         let ended = Self::of(&self.ended, &gap.scope).into_iter();
         let ended = ended.map(|(key, until)| (key, until.saturating_sub(self.expire.unwrap_or(0))));
         let all = rows
