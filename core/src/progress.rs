@@ -155,7 +155,7 @@ impl MaxAge {
 impl News {
     /// The time of a `Writes` whose origin no longer writes the key.
     pub const LEFT: i64 = i64::MAX;
-    /// That of one which a repair has found. It is void if its origin has ended, and does not leave the graph.
+    /// That of one which a repair has found. It does not begin an origin that has ended, and does not leave the graph.
     pub const MOVED: i64 = i64::MIN + 1;
 
     /// Whether it says how far event time has come, so that it must not overtake items.

@@ -258,23 +258,19 @@ pub(crate) fn progress_interval(graph: &GraphBase, number: u32) -> Option<i64> {
     graph.state().engine.announcer(number)?.0.interval()
 }
 
-/// Return whether the next report of an announcer has a gap that has changed.
-#[pyfunction]
-pub(crate) fn has_changed_gaps(graph: &GraphBase, number: u32) -> bool {
-    (graph.state().engine.announcer(number)).is_some_and(|it| it.0.has_changed_gaps())
-}
-
 /// Return the reports of an announcer that come before the events since the last call, and those that come after them.
 ///
 /// * `devices`: by tag, the device of each match of an input with placeholders
+/// * `is_held`: see `Announcer::take_without_progress`
 #[pyfunction]
-#[pyo3(signature = (graph, number, siblings, resets=false, devices=None))]
+#[pyo3(signature = (graph, number, siblings, resets=false, devices=None, is_held=false))]
 pub(crate) fn take_progress(
     graph: &GraphBase,
     number: u32,
     siblings: Vec<Tag>,
     resets: bool,
     devices: Option<&Bound<'_, PyDict>>,
+    is_held: bool,
 ) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let device_of = |route: Tag| {
         let device = devices?.get_item(route).ok()??;
@@ -282,8 +278,13 @@ pub(crate) fn take_progress(
     };
     let mut state = graph.state();
     let announcer = state.engine.announcer(number);
-    let reports =
-        announcer.map(|(announcer, epoch)| announcer.take(epoch, &siblings, resets, &device_of));
+    let reports = announcer.map(|(announcer, epoch)| {
+        if is_held {
+            announcer.take_without_progress(epoch, &device_of)
+        } else {
+            announcer.take(epoch, &siblings, resets, &device_of)
+        }
+    });
     reports.unwrap_or_default().into()
 }
 

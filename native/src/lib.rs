@@ -114,17 +114,16 @@ mod meshfold_native {
     };
     #[pymodule_export]
     use crate::event_time::{
-        accept_gaps, end_input, end_report, events_report, has_changed_gaps, install_announcer,
-        limit_report, preload_table, producer_faults, progress_interval, push_live_loss,
-        push_progress, push_rebuild_gap, set_batch_origins, set_rebuilt_since, set_replay_time,
-        set_storage_time, shed_state, take_gaps, take_given_times, take_progress, waiting_origins,
-        wants_progress,
+        accept_gaps, end_input, end_report, events_report, install_announcer, limit_report,
+        preload_table, producer_faults, progress_interval, push_live_loss, push_progress,
+        push_rebuild_gap, set_batch_origins, set_rebuilt_since, set_replay_time, set_storage_time,
+        shed_state, take_gaps, take_given_times, take_progress, waiting_origins, wants_progress,
     };
     #[pymodule_export]
     use crate::repairs::{
-        StageReach, begin_batch_run, correct_table, cut_windows, final_times, follow_moves,
-        inherit_key_writers, last_regrouped, observed_items, regrouped_keys, set_repaired_outputs,
-        take_batch_failures, take_invalid,
+        StageReach, begin_batch_run, correct_table, cut_windows, expect_findings, final_times,
+        findings_of, inherit_key_writers, observed_items, regrouped_keys, set_repaired_outputs,
+        take_batch_failures, take_findings, take_invalid, withhold_times,
     };
     #[pymodule_export]
     use crate::reports::{

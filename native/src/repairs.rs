@@ -5,9 +5,10 @@
     reason = "extracted from Python objects"
 )]
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 
+use meshfold_core::batch;
 use meshfold_core::event::Tag;
 use meshfold_core::gap::Scope;
 use meshfold_core::operator::batch_run::BATCH_PRODUCER;
@@ -18,6 +19,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::event::Event;
+use crate::event_lists::invalid;
 use crate::event_time::act;
 use crate::graph::{GraphBase, locked};
 use crate::reports::Gap;
@@ -176,31 +178,46 @@ pub(crate) fn inherit_key_writers(
     }
 }
 
-/// The former and the new full key of an item, and its time.
-type LastItem = (Option<String>, Option<String>, i64);
-
-/// See `KeyWriters::last_items`.
+/// See `Operator::findings`.
 #[pyfunction]
-pub(crate) fn last_regrouped(graph: &GraphBase, place: (u32, usize)) -> Vec<LastItem> {
-    let items = (graph.state().engine.key_writers(place)).map(|it| it.last_items());
-    let text = |key: Option<std::sync::Arc<str>>| key.as_deref().map(String::from);
-    (items.into_iter().flatten())
-        .map(|(former, key, time)| (text(former), text(key), time))
-        .collect()
+pub(crate) fn findings_of(graph: &GraphBase, place: (u32, usize)) -> PyResult<Vec<u8>> {
+    (graph.state().engine.findings(place)).map_err(|error| PyValueError::new_err(error.0))
 }
 
-/// See `KeyWriters::follow`.
+/// See `Operator::expect_findings`.
 #[pyfunction]
-pub(crate) fn follow_moves(
+pub(crate) fn expect_findings(graph: &GraphBase, place: (u32, usize)) {
+    graph.state().engine.expect_findings(place);
+}
+
+/// See `Operator::take_findings`.
+#[pyfunction]
+pub(crate) fn take_findings(
     py: Python<'_>,
     graph: &GraphBase,
     place: (u32, usize),
-    items: Vec<LastItem>,
-) -> PyResult<()> {
-    let items: Vec<_> = (items.into_iter())
-        .map(|(former, key, time)| (former.map(Into::into), key.map(Into::into), time))
-        .collect();
-    act(py, graph, |engine| engine.follow_moves(place, &items))
+    findings: &[u8],
+) -> PyResult<bool> {
+    act(py, graph, |engine| engine.take_findings(place, findings))?
+        .map_err(|error| PyValueError::new_err(error.0))
+}
+
+/// Apply `Announcer::withhold` to the results in a metadata section. Those that are held back are given by number.
+#[pyfunction]
+pub(crate) fn withhold_times(
+    graph: &GraphBase,
+    output: &Bound<'_, RouteBase>,
+    meta: &[u8],
+    held_back: HashSet<u64>,
+) -> PyResult<Vec<u8>> {
+    let (route, mut state) = (graph.index(output.py(), output)?, graph.state());
+    let Some(announcer) = state.engine.announcer_of(route) else {
+        return Ok(meta.to_vec());
+    };
+    let edited = batch::edit_meta(meta, |it| {
+        announcer.withhold(it, held_back.contains(&it.seq))
+    });
+    edited.map_err(|_| invalid(output.py()))
 }
 
 /// Return those of the events of a batch run for which a stage has failed since the last call, with the reasons.

@@ -4,16 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::turn::{Load, Work};
 use super::{Engine, Kind};
+use crate::encoding::BuildError;
 use crate::event::{Event, EventId, Tag};
 use crate::gap::{Gap, Scope, TIMES};
 use crate::node::Sink;
-use crate::operator::Cuts;
 use crate::operator::batch_run::{BatchRun, Observed};
 use crate::operator::invalid::{FinalTimes, Repaired, StagePlace};
-use crate::operator::key_writers::{KeyWriters, LastItem};
+use crate::operator::key_writers::KeyWriters;
 use crate::operator::traits::{Keeps, Keying, Traits};
+use crate::operator::{Announcer, Cuts};
 
 /// The time of storage in a batch run. No event is ahead of it, and no origin ends by it.
 const BATCH_STORED: i64 = 1 << 62;
@@ -108,23 +108,36 @@ impl Engine {
         self.nodes.get_mut(&id)?.operator(stage)?.key_writers()
     }
 
-    /// See `KeyWriters::follow`.
-    pub fn follow_moves(&mut self, (node, stage): StagePlace, items: &[LastItem]) {
-        self.settle_leads();
-        let operator = self.nodes.get_mut(&node).and_then(|it| it.operator(stage));
-        if let Some(writers) = operator.and_then(|it| it.key_writers()) {
-            for item in items {
-                writers.follow(item, &mut self.out);
-            }
+    /// See `Operator::findings`.
+    pub fn findings(&mut self, (id, stage): StagePlace) -> Result<Vec<u8>, BuildError> {
+        let operator = self.nodes.get_mut(&id).and_then(|it| it.operator(stage));
+        operator.map_or(Ok(Vec::new()), |it| it.findings())
+    }
+
+    /// See `Operator::expect_findings`.
+    pub fn expect_findings(&mut self, (id, stage): StagePlace) {
+        if let Some(operator) = self.nodes.get_mut(&id).and_then(|it| it.operator(stage)) {
+            operator.expect_findings();
         }
-        // The work pushed last is done first.
-        let news = self.out.progress.drain(..).rev();
-        self.stack.extend(news.map(|(_, progress)| Work {
-            node,
-            stage: stage + 1,
-            port: 0,
-            load: Load::Progress(Box::new(progress)),
-        }));
+    }
+
+    /// See `Operator::take_findings`.
+    pub fn take_findings(&mut self, at: StagePlace, findings: &[u8]) -> Result<bool, BuildError> {
+        let mut result = Ok(false);
+        self.act_on(at.0, at.1, |operator, out| {
+            result = operator.take_findings(findings, out);
+        });
+        result
+    }
+
+    /// Return the announcer of an output.
+    pub fn announcer_of(&mut self, route: usize) -> Option<&mut Announcer> {
+        let mut readers = self.readers_of(route).into_iter();
+        let id = readers.find_map(|next| match next {
+            Next::Into((id, _), _) => self.announcer(id).map(|_| id),
+            _ => None,
+        })?;
+        Some(self.announcer(id)?.0)
     }
 
     /// Return the outputs that the results of a stage with some keys can affect.
@@ -292,11 +305,14 @@ impl Engine {
         let Some(traits) = self.traits_of(at).cloned() else {
             return times;
         };
+        // A stage whose results are only marked still takes what an earlier one holds for a new origin.
+        let is_marked = self.nodes[&at.0].stages[at.1].repaired == Repaired::None;
         if let Some(operator) = (self.nodes.get_mut(&at.0)).and_then(|node| node.operator(at.1)) {
-            if let Some(sealed) = operator.seal(scope, &self.out) {
-                return sealed;
+            match operator.seal(scope, &self.out) {
+                Some(sealed) if is_marked => times = sealed,
+                Some(sealed) => return sealed,
+                None => times.others = operator.holds_after(),
             }
-            times.others = operator.holds_after();
         }
         let ports = if traits.keeps == Keeps::Table {
             1
@@ -337,6 +353,8 @@ impl Engine {
     pub fn begin_batch_run(&mut self, until: i64) {
         let mut batch = Box::<BatchRun>::default();
         batch.until = until;
+        let mut stages = self.nodes.values().flat_map(|node| &node.stages);
+        batch.origins = (stages.any(|it| it.traits.tracks_writers)).then(BTreeMap::new);
         self.out.batch = Some(batch);
         self.set_storage_time(Some(BATCH_STORED));
     }

@@ -373,7 +373,7 @@ impl Engine {
                     item.ingest = item.ingest.min(self.clock);
                 }
                 if event.seq_link != 0 {
-                    enter_remote(&mut item, &self.out);
+                    enter_remote(&mut item, &mut self.out);
                 }
                 self.stack.push(Work {
                     node: id,
@@ -395,7 +395,7 @@ impl Engine {
             }
             let mut item = Item::enter(event, Value::forwarded(event), 0);
             if event.seq_link != 0 {
-                enter_remote(&mut item, &self.out);
+                enter_remote(&mut item, &mut self.out);
             }
             let name = self.edges[&edge].label.clone();
             self.emit(to.0, item, event.payload.clone(), name, true);
@@ -751,8 +751,11 @@ impl Engine {
 
 /// Adjust the origin of an event of another producer to how the graph has received it.
 #[inline]
-pub(super) fn enter_remote(item: &mut Item, out: &Out) {
-    if out.batch.is_some() {
+pub(super) fn enter_remote(item: &mut Item, out: &mut Out) {
+    if let Some(batch) = &mut out.batch {
+        if let Some(origins) = &mut batch.origins {
+            origins.insert(item.key.clone(), item.origin.counted());
+        }
         item.origin = OriginId::remote(BATCH_PRODUCER, BATCH_PRODUCER, 0).into();
     } else if out.is_live || !out.gets_reports {
         item.origin.make_implicit();

@@ -319,7 +319,7 @@ impl Engine {
                             let value = Value::of(&event, codec, route);
                             let mut item = Item::enter(&event, value, arrival.edge);
                             if event.seq_link != 0 {
-                                enter_remote(&mut item, &self.out);
+                                enter_remote(&mut item, &mut self.out);
                             }
                             (row, item)
                         };
@@ -342,7 +342,7 @@ impl Engine {
                         let derive = |(row, event): (u32, Arc<Event>)| {
                             let mut item = Item::enter(&event, Value::forwarded(&event), 0);
                             if event.seq_link != 0 {
-                                enter_remote(&mut item, &self.out);
+                                enter_remote(&mut item, &mut self.out);
                             }
                             let payload = event.payload.clone();
                             (row, self.derive(sink, item, payload, label.clone()))

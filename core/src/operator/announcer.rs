@@ -12,10 +12,10 @@ use super::keyed::Key;
 use super::traits::{Keeps, Traits, Updates, Values};
 use super::watermark::{Beat, Clock, SECOND, State, TimeSettings, WAIT_MAX, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, ROUTE_WRITERS, Table, load, save};
-use crate::event::Tag;
+use crate::event::{Event, Tag};
 use crate::format_level::FormatLevel;
 use crate::gap::{Cause, Gap, Scope};
-use crate::origin::{ANY_SOURCE, OriginId, STAND_IN, WriterId};
+use crate::origin::{ANY_SOURCE, BOUNDED, EXPLICIT, ORDERED, OriginId, STAND_IN, WriterId};
 use crate::progress::{News, Progress, REPORT_ENTRIES_MAX, Report, SKEW_MAX};
 
 /// The precision of the times in reports, ns.
@@ -32,6 +32,8 @@ const GAPS_MAX: usize = 256;
 const KEYED_ENTRIES_MAX: usize = 1024;
 
 type Entries = Vec<(OriginId, News)>;
+/// One as a report has it.
+type Entry = (u64, u64, News);
 /// Returns the device of the input route with a tag, if it is the match of a route with placeholders.
 type DeviceOf<'a> = &'a dyn Fn(Tag) -> Option<Arc<str>>;
 
@@ -61,6 +63,8 @@ pub struct Announcer {
     gaps_ends: BTreeMap<WriterId, i64>,
     /// The keys that origins have left since the last report, and have not written again.
     left: BTreeSet<(OriginId, Key)>,
+    /// The origins of the results that are provisional until a repair, each with the time that its events have not shown.
+    withheld: BTreeMap<OriginId, i64>,
     /// Whether `left` or `step` may have any.
     has_left: bool,
     has_ended: bool,
@@ -89,6 +93,7 @@ pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
         gaps: BTreeMap::new(),
         gaps_ends: BTreeMap::new(),
         left: BTreeSet::new(),
+        withheld: BTreeMap::new(),
         has_left: false,
         has_ended: false,
         has_events: false,
@@ -98,6 +103,16 @@ pub(super) fn build() -> Result<Box<dyn Operator>, BuildError> {
         signal: LateSignal::default(),
         rebuilt_since: None,
     }))
+}
+
+fn named((origin, news): (OriginId, News)) -> Entry {
+    (origin.in_output().source, origin.name, news)
+}
+
+/// Return reports with at most so many entries.
+fn encode(epoch: u16, entries: &[Entry], most: usize) -> Vec<Vec<u8>> {
+    let reports = entries.chunks(most).map(<[Entry]>::to_vec);
+    (reports.map(|entries| Report { epoch, entries }.encode())).collect()
 }
 
 impl Announcer {
@@ -165,6 +180,7 @@ impl Announcer {
             || self.waits_less
             || !self.urgent.is_empty()
             || !self.left.is_empty()
+            || !self.withheld.is_empty()
             || self.has_changed_gaps()
         {
             Some(0)
@@ -177,9 +193,22 @@ impl Announcer {
         }
     }
 
+    /// Leave it to the next report to advance the origin of a result, if a result of that origin is held back. Otherwise
+    /// the timers of a reader would not wait for that one.
+    pub fn withhold(&mut self, result: &mut Event, is_held_back: bool) {
+        for id in result.origin.ids().filter(|_| is_held_back) {
+            self.withheld.entry(id).or_insert(i64::MIN);
+        }
+        if !(result.is_provisional || result.origin.has(EXPLICIT | BOUNDED))
+            && let Some(time) = self.withheld.get_mut(&result.origin.id)
+        {
+            *time = result.time.max(*time);
+            result.extra_mut().origin.flags |= EXPLICIT | ORDERED;
+        }
+    }
+
     /// Whether a gap has changed since the last report.
-    pub fn has_changed_gaps(&mut self) -> bool {
-        self.keep_step();
+    fn has_changed_gaps(&self) -> bool {
         !(self.gaps.is_empty() && self.gaps_ends.is_empty())
     }
 
@@ -249,7 +278,7 @@ impl Announcer {
     /// Return the entries that end the gaps of retired writers.
     ///
     /// A reader may have merged the gaps of many writers with those of all others. Then all end, and are stated again.
-    fn take_gaps_ends(&mut self, device_of: DeviceOf<'_>) -> Vec<(u64, u64, News)> {
+    fn take_gaps_ends(&mut self, device_of: DeviceOf<'_>) -> Vec<Entry> {
         let ends = std::mem::take(&mut self.gaps_ends);
         let entry = |writer: WriterId, news| (writer.origin(0).in_output().source, 0, news);
         if ends.len() <= ROUTE_WRITERS && ends.keys().all(|writer| writer.source != ANY_SOURCE) {
@@ -264,6 +293,29 @@ impl Announcer {
         let remaining = (remaining.into_iter()).map(|(origin, news)| entry(origin.writer(), news));
         let end = (ANY_SOURCE, 0, News::GapsEnd(last));
         std::iter::once(end).chain(remaining).collect()
+    }
+
+    /// Return the entries that come before the events since the last report, and the filled gaps, which follow them.
+    fn take_urgent(&mut self, device_of: DeviceOf<'_>) -> [Vec<Entry>; 2] {
+        let (mut gaps, mut filled) = self.take_gaps();
+        self.name_devices(&mut filled, device_of);
+        self.name_devices(&mut gaps, device_of);
+        let mut before: Vec<_> = self.urgent.drain(..).chain(gaps).map(named).collect();
+        before.extend(self.take_gaps_ends(device_of));
+        [before, filled.into_iter().map(named).collect()]
+    }
+
+    /// Like `take`, while no origin may advance or end. No state keeps the news of a filled gap, so that cannot wait.
+    pub fn take_without_progress(
+        &mut self,
+        epoch: u16,
+        device_of: DeviceOf<'_>,
+    ) -> [Vec<Vec<u8>>; 2] {
+        self.keep_step();
+        if self.urgent.is_empty() && !self.has_changed_gaps() {
+            return Default::default();
+        }
+        (self.take_urgent(device_of)).map(|entries| encode(epoch, &entries, KEYED_ENTRIES_MAX))
     }
 
     /// Return the reports that come before the events since the last call, and those that come after them.
@@ -283,21 +335,31 @@ impl Announcer {
         self.watermarks.repeat(!self.has_reported, &mut out);
         let repeated = out.progress.into_iter();
         (self.pending).extend(repeated.map(|(_, progress)| (progress.origin, progress.news)));
-        let (mut gaps, mut filled) = self.take_gaps();
-        self.name_keys(&mut filled);
-        self.name_devices(&mut gaps, device_of);
+        let [mut before, filled] = self.take_urgent(device_of);
         (self.has_reported, self.has_ended, self.has_events) = (true, false, false);
 
-        let named =
-            |(origin, news): (OriginId, News)| (origin.in_output().source, origin.name, news);
-        let mut before = Vec::from_iter(resets.then_some((ANY_SOURCE, 0, News::Reset)));
-        before.extend(self.urgent.drain(..).chain(gaps).map(named));
-        before.extend(self.take_gaps_ends(device_of));
+        before.splice(..0, resets.then_some((ANY_SOURCE, 0, News::Reset)));
         let mut after: Vec<_> = siblings
             .iter()
             .map(|tag| (0, 0, News::Expects(*tag)))
             .collect();
         after.extend(std::mem::take(&mut self.pending).into_iter().map(named));
+        let withheld = std::mem::take(&mut self.withheld).into_iter();
+        after.extend(
+            withheld
+                .filter(|it| it.1 != i64::MIN)
+                .map(|(origin, time)| {
+                    let (is_derived, root) = (true, Tag::default());
+                    named((
+                        origin,
+                        News::Reached {
+                            time,
+                            is_derived,
+                            root,
+                        },
+                    ))
+                }),
+        );
         // The slowest comes first, so that no other origin overtakes it.
         after.sort_by_key(|(.., news)| match news {
             News::Reached { time, .. } => (1, *time),
@@ -313,7 +375,7 @@ impl Announcer {
         }
         let statements = std::mem::take(&mut self.statements).into_iter();
         let statements = statements.map(|((_, writer), news)| (writer.origin(0), news));
-        after.extend(statements.chain(filled).map(named));
+        after.extend(statements.map(named).chain(filled));
         self.reported_wait = self.watermarks.state.wait_max;
         if self.reported_wait > WAIT_MAX {
             after.insert(0, (0, 0, News::Waits(self.reported_wait)));
@@ -322,10 +384,6 @@ impl Announcer {
             after.insert(0, (0, 0, News::WaitsLess(self.reported_wait)));
         }
         after.push((0, 0, News::Complete));
-        let encode = |entries: &[(u64, u64, News)]| {
-            let entries = entries.to_vec();
-            Report { epoch, entries }.encode()
-        };
         // They follow the events of their keys, and the report ends with `Complete`.
         let left = self.take_left();
         let most = if left.is_empty() && !self.watermarks.has_own_keys {
@@ -336,7 +394,7 @@ impl Announcer {
         let end = after.len() - 1;
         after.splice(end..end, left.into_iter().map(named));
         [(before, KEYED_ENTRIES_MAX), (after, most)]
-            .map(|(entries, most)| entries.chunks(most).map(encode).collect())
+            .map(|(entries, most)| encode(epoch, &entries, most))
     }
 }
 

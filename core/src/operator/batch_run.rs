@@ -8,6 +8,7 @@ use super::Out;
 use super::invalid::StagePlace;
 use crate::event::{EventId, Tag};
 use crate::key::FullKey;
+use crate::origin::OriginId;
 
 /// The producer of the one origin. Its route has the same tag.
 pub const BATCH_PRODUCER: Tag = *b"\xffsorted\xff";
@@ -19,6 +20,8 @@ pub struct BatchRun {
     pub(crate) until: i64,
     /// The input events for which a stage has failed, with the reasons.
     pub(crate) failures: Vec<(EventId, String)>,
+    /// If a stage needs it: the stored origin of the last event of each full key.
+    pub(crate) origins: Option<BTreeMap<FullKey, OriginId>>,
     /// By stage, key and measure: how many values decide its state, and the items with their numbers.
     series: BTreeMap<(StagePlace, FullKey, usize), Series>,
 }

@@ -443,6 +443,11 @@ impl Interval {
             .map(|(key, entry)| (entry.state, key.clone()));
         let mut keys: BTreeMap<u64, Key> = keys.collect();
         for place in &places {
+            if let Some(item) = self.kept.get(place) {
+                // Its matches may still come, and would not be late.
+                let key = item.key.clone().filter(|_| !self.unsafe_cross);
+                self.watermarks.invalidate(&key, item, place.2, out);
+            }
             self.remove(*place, STATE_PARTIAL, out);
         }
         for key in places.iter().filter_map(|place| keys.remove(&place.0)) {

@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 use super::keyed::{Key, Keyed, Undone, keys_default};
 use super::traits::{Keeps, Keying, Traits, Use, Values};
 use super::watermark::{NOTHING, UNKNOWN, WAIT_MAX};
-use super::{BuildError, Item, Operator, Out, Table};
+use super::{BuildError, Item, Operator, Out, Table, load, save};
 use crate::event::Tag;
 use crate::expr::{Expr, Fault};
 use crate::gap::{AT_NEXT_EVENT, AT_WATERMARK, Gap, Scope, hash};
 use crate::key;
-use crate::origin::{NONE, ORDERED, OriginId, SHARED, STAND_IN, WriterId};
+use crate::origin::{DERIVED, NONE, ORDERED, OriginId, SHARED, STAND_IN, WriterId};
 use crate::progress::{News, Progress};
 use crate::value::Value;
 
@@ -158,8 +158,8 @@ impl Former {
     }
 }
 
-/// The last item of a former key in a batch run: that key, its new one, and its time.
-pub type LastItem = (Key, Key, i64);
+/// The last item of a former key in a batch run: its new key, its time, and its origin in the live graph if that is known.
+type LastItem = (Key, i64, Option<OriginId>);
 
 /// See the module.
 #[allow(missing_debug_implementations, reason = "its table may be large")]
@@ -169,8 +169,8 @@ pub struct KeyWriters {
     formers: Keyed<Former>,
     /// How many former keys of an origin have a key at present.
     counts: BTreeMap<(Key, OriginId), usize>,
-    /// In a batch run: the new key and the time of the last item of each former key.
-    last_items: BTreeMap<Key, (Key, i64)>,
+    /// Only in a batch run, by former key.
+    last_items: BTreeMap<Key, LastItem>,
 }
 
 pub(super) fn build(expr: Option<Expr>) -> Box<dyn Operator> {
@@ -208,11 +208,12 @@ impl KeyWriters {
     ) -> Option<Vec<(Key, Key)>> {
         let mut keys = Vec::new();
         for (former, entry) in self.formers.iter().filter(|(key, _)| scope.has(key)) {
-            for stay in entry.state.stays.as_ref()? {
+            let stays = entry.state.stays.as_ref()?;
+            // The last results of an origin that has ended have a local one.
+            let is_local = stays.iter().all(|stay| stay.origin.is_local());
+            for stay in stays {
                 let own = OriginId::remote(Tag::default(), producer.unwrap_or_default(), 0);
-                if (producer.is_none()
-                    || stay.origin.is_local()
-                    || stay.origin.producer == own.producer)
+                if (producer.is_none() || is_local || stay.origin.producer == own.producer)
                     && stay.overlaps(since.max(AT_WATERMARK + 1), until)
                 {
                     keys.push((former.clone(), stay.key.clone()));
@@ -242,20 +243,18 @@ impl KeyWriters {
         }
     }
 
-    /// Return what a batch run has seen, for `follow` in the live graph.
-    pub fn last_items(&self) -> Vec<LastItem> {
-        let all = self.last_items.iter();
-        (all.map(|(former, (key, time))| (former.clone(), key.clone(), *time))).collect()
-    }
-
-    /// Move a former key if a repair has given its last item another key. Its device may never send a further one.
-    pub(crate) fn follow(&mut self, (former, key, time): &LastItem, out: &mut Out) {
-        let Some(known) = self.formers.get(former).map(|entry| &entry.state) else {
-            return;
+    /// Move a former key if a repair has given its last item another key, or its first one. Its device may never send a
+    /// further item. Returns whether it has moved.
+    fn follow(&mut self, former: &Key, (key, time, stored): &LastItem, out: &mut Out) -> bool {
+        let unknown = Former::new();
+        let known = self.formers.get(former).map_or(&unknown, |it| &it.state);
+        let Some(stays) = known.stays.as_ref().filter(|_| former.is_some()) else {
+            return false;
         };
         let (keys, mut origins): (Vec<_>, Vec<_>) = known.present().unzip();
-        if keys.contains(key) || known.stays.iter().flatten().any(|stay| stay.last > *time) {
-            return;
+        origins.extend(stored.filter(|_| stays.is_empty() && !self.formers.has_lost(former)));
+        if origins.is_empty() || keys.contains(key) || stays.iter().any(|it| it.last > *time) {
+            return false;
         }
         origins.sort();
         origins.dedup();
@@ -271,6 +270,7 @@ impl KeyWriters {
         for (key, origin) in left {
             tell(origin, 0, News::Writes(key, News::LEFT), out);
         }
+        true
     }
 
     fn new_key(&self, item: &mut Item) -> Result<Key, Fault> {
@@ -388,7 +388,7 @@ impl KeyWriters {
         }
     }
 
-    /// Take back a gap by its id. A report names the device of an open gap, but only the writer of a filled one.
+    /// Take back a gap by its id. A report may name the device of an open gap, and only the writer of the filled one.
     fn fill(&mut self, writer: WriterId, id: u64, out: &mut Out) {
         let all = self.formers.iter().flat_map(|(_, entry)| &entry.state.gaps);
         let known = all.filter(|(of, gap)| (*of, gap.id) == (writer, id));
@@ -441,6 +441,16 @@ impl Operator for KeyWriters {
         Some(self)
     }
 
+    fn findings(&self) -> Result<Vec<u8>, BuildError> {
+        save(&self.last_items)
+    }
+
+    fn take_findings(&mut self, findings: &[u8], out: &mut Out) -> Result<bool, BuildError> {
+        let all: BTreeMap<Key, LastItem> = load(findings)?;
+        let moved = (all.iter()).filter(|(former, last)| self.follow(former, last, out));
+        Ok(moved.count() > 0)
+    }
+
     fn on_item(&mut self, _port: usize, mut item: Item, out: &mut Out) {
         let key = match self.new_key(&mut item) {
             Ok(key) => key,
@@ -451,8 +461,10 @@ impl Operator for KeyWriters {
         item.origin.flags &= !ORDERED;
         let (origin, time) = (&item.origin, item.time);
         let ids = || std::iter::once(origin.counted()).chain(origin.ids().skip(1));
-        if out.batch.is_some() {
-            self.last_items.insert(former.clone(), (key.clone(), time));
+        if let Some(batch) = &out.batch {
+            let stored = batch.origins.as_ref().and_then(|all| all.get(&former));
+            let stored = stored.copied().filter(|_| !origin.has(DERIVED | SHARED));
+            (self.last_items).insert(former.clone(), (key.clone(), time, stored));
         }
         let (mut has_changed, mut after) = (false, NOTHING);
         let mut left = self.change(&former, |known| {

@@ -4,6 +4,8 @@
 //! In a durable table, that is the version for the item's event time, among those that have arrived (`versions.rs`).
 //! A row whose value is null is a tombstone: it matches nothing.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 use serde_json::Value as Config;
 
@@ -16,14 +18,15 @@ use super::lookup_wait::WaitingItems;
 use super::reach::{Bounds, Memory, Order, Reach};
 use super::stored_versions::StoredVersions;
 use super::traits::{Broadcast, Expiry, Flow, GapEffect, Keeps, Keying, Traits, Updates, Values};
-use super::versions::{Uses, Version, Versions};
+use super::versions::{Findings, Uses, Version, Versions};
 use super::watermark::{self, Beat, Waiting};
 use super::window::ITEMS_DEFAULT;
 use super::{
     BuildError, Chunk, Column, Item, Lead, Operator, Out, Ran, StateGaps, Table, config, load, save,
 };
+use crate::event::Tag;
 use crate::format_level::FormatLevel;
-use crate::gap::{Cause, Gap, Scope};
+use crate::gap::{Cause, Gap, Scope, TIMES};
 use crate::key::covering;
 use crate::origin::WriterId;
 use crate::progress::{News, Progress};
@@ -81,6 +84,8 @@ struct Lookup {
     /// Numbers the versions and the waiting items.
     counter: u64,
     signal: LateSignal,
+    /// During a repair: the earliest time of the versions of each key that have come or gone since it began.
+    changed: Option<BTreeMap<Key, i64>>,
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
@@ -100,6 +105,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         stored: StoredVersions::default(),
         counter: 0,
         signal: LateSignal::default(),
+        changed: None,
         settings,
     }))
 }
@@ -218,6 +224,9 @@ impl Lookup {
             if waiting.len() >= ITEMS_DEFAULT {
                 waiting.shed(out);
             }
+            if out.batch.is_some() {
+                self.table.record_miss(&wanted, &item, out);
+            }
             self.counter += 1;
             return waiting.add(item, &arrival, self.counter, out);
         }
@@ -260,7 +269,9 @@ impl Lookup {
     /// Report the results that a version would have changed.
     fn report_if_late(&self, key: &Key, item: &Item, out: &mut Out) {
         let mut all = Vec::new();
-        if self.signal.is_on() && self.waiting.is_some() {
+        let known = self.table.at(key, item.time);
+        let is_known = matches!(known, Some(Version::Found(old)) if old.value.same(&item.value));
+        if self.signal.is_on() && self.waiting.is_some() && !is_known {
             // An item that waits takes the first version, however late that is.
             all = (self.table).uses_of_first(key, item.time.saturating_sub(1), self.by.is_empty());
         }
@@ -302,6 +313,7 @@ impl Lookup {
         else {
             return;
         };
+        self.record_change(&key, revision.time);
         let by_own_key = self.by.is_empty();
         let before = revision.time.saturating_sub(1);
         let first = self.table.uses_of_first(&key, before, by_own_key);
@@ -324,8 +336,16 @@ impl Lookup {
         self.insert(&key, item, since, out);
     }
 
+    fn record_change(&mut self, key: &Key, time: i64) {
+        if let Some(changed) = &mut self.changed {
+            let since = changed.entry(key.clone()).or_insert(time);
+            *since = time.min(*since);
+        }
+    }
+
     /// Add a version that applies from a time on, and emit the items that have waited for it.
     fn insert(&mut self, key: &Key, item: &Item, since: i64, out: &mut Out) {
+        self.record_change(key, item.time);
         (self.table).insert(key, item, since, &mut self.counter, out);
         let waiting = self.waiting.as_mut().filter(|_| !is_tombstone(item));
         for left in waiting.map_or_default(|it| it.take(key)) {
@@ -418,6 +438,29 @@ impl Operator for Lookup {
             self.insert(&key, &item, item.time, out);
         }
         self.pass_on(out);
+    }
+
+    fn findings(&self) -> Result<Vec<u8>, BuildError> {
+        save(&self.table.findings())
+    }
+
+    fn expect_findings(&mut self) {
+        self.changed = Some(BTreeMap::new());
+    }
+
+    fn take_findings(&mut self, findings: &[u8], out: &mut Out) -> Result<bool, BuildError> {
+        let changed = self.changed.take().unwrap_or_default();
+        for (key, has_found, lookups) in load::<Findings>(findings)? {
+            self.table.include(&key, has_found, &lookups);
+            if let Some(&time) = changed.get(&key) {
+                let is_first = self.table.begins_after(&key, time.saturating_sub(1));
+                let waits = is_first && self.waiting.is_some();
+                let times = (if waits { TIMES.0 } else { time }, lookups.until);
+                let root = Tag::default();
+                (self.signal).invalidate(Cause::LateVersion, lookups.scope, times, root, out);
+            }
+        }
+        Ok(false)
     }
 
     fn on_table_gap(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {

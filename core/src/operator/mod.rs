@@ -300,6 +300,19 @@ pub trait Operator: Send + std::any::Any {
         None
     }
 
+    /// After a batch run: what the same stage of the live graph must know of items that it may not have had.
+    fn findings(&self) -> Result<Vec<u8>, BuildError> {
+        Ok(Vec::new())
+    }
+
+    /// A repair begins, whose batch run gets the input so far.
+    fn expect_findings(&mut self) {}
+
+    /// Take the `findings` of that run. Returns whether they change which results are final or tainted.
+    fn take_findings(&mut self, _findings: &[u8], _out: &mut Out) -> Result<bool, BuildError> {
+        Ok(false)
+    }
+
     /// The operator as the announcer of an output, if it is one.
     fn announcer(&mut self) -> Option<&mut Announcer> {
         None

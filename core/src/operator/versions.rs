@@ -5,6 +5,8 @@
 //!
 //! Of several versions with the same key and time, the last one applies. It **hides** the others until it is withdrawn.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::keyed::{Key, Keyed};
@@ -40,11 +42,11 @@ pub(super) type Uses = (Scope, (i64, i64));
 
 /// The items that have looked up a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Lookups {
+pub(super) struct Lookups {
     /// The latest of their times.
-    until: i64,
+    pub(super) until: i64,
     /// Their keys.
-    scope: Scope,
+    pub(super) scope: Scope,
 }
 
 impl Lookups {
@@ -59,8 +61,13 @@ impl Lookups {
         match &self.scope {
             Scope::All => {}
             Scope::Key(known) if Some(known) == key => {}
-            known => self.scope = known.with(&Self::new(key, time).scope).without_writer(),
+            _ => self.include(&Self::new(key, time)),
         }
+    }
+
+    fn include(&mut self, other: &Self) {
+        self.until = self.until.max(other.until);
+        self.scope = self.scope.with(&other.scope).without_writer();
     }
 }
 
@@ -94,7 +101,12 @@ pub(super) struct Versions {
     earlier_max: usize,
     /// The items that have found no row, by each key under which they have looked.
     missed: Keyed<Lookups>,
+    /// The same in a batch run, which must forget none.
+    batch_missed: BTreeMap<Key, Lookups>,
 }
+
+/// The lookups of a batch run by key, each with whether it has found a row.
+pub(super) type Findings = Vec<(Key, bool, Lookups)>;
 
 impl Versions {
     pub(super) fn new(keys_max: usize, versions_max: usize) -> Self {
@@ -104,6 +116,7 @@ impl Versions {
             queue: Sorted::default(),
             earlier_max: versions_max,
             missed: Keyed::new(MISSED_MAX),
+            batch_missed: BTreeMap::new(),
         }
     }
 
@@ -189,9 +202,36 @@ impl Versions {
     pub(super) fn record_miss(&mut self, wanted: &Key, item: &Item, out: &Out) {
         let (key, time) = (Some(&item.key), item.time);
         for row in covering(wanted).take_while(|_| out.is_durable()) {
-            let entry = self.missed.touch_or(&row, || Lookups::new(key, time));
-            entry.state.add(key, time);
+            let fresh = || Lookups::new(key, time);
+            let lookups = match out.batch {
+                Some(_) => self.batch_missed.entry(row).or_insert_with(fresh),
+                None => &mut self.missed.touch_or(&row, fresh).state,
+            };
+            lookups.add(key, time);
         }
+    }
+
+    /// See `Operator::findings`.
+    pub(super) fn findings(&self) -> Findings {
+        let rows = self.rows.iter();
+        let found =
+            rows.filter_map(|(key, it)| Some((key.clone(), true, it.state.lookups.clone()?)));
+        let missed = (self.batch_missed.iter()).map(|(key, it)| (key.clone(), false, it.clone()));
+        found.chain(missed).collect()
+    }
+
+    /// Record the lookups of a batch run under a key, so that a later version is late for them.
+    pub(super) fn include(&mut self, key: &Key, has_found: bool, lookups: &Lookups) {
+        let known = match self.rows.get_mut(key).filter(|_| has_found) {
+            Some(row) => row.state.lookups.get_or_insert_with(|| lookups.clone()),
+            None => &mut self.missed.touch_or(key, || lookups.clone()).state,
+        };
+        known.include(lookups);
+    }
+
+    /// Whether a key has no version up to a time.
+    pub(super) fn begins_after(&self, key: &Key, time: i64) -> bool {
+        !matches!(self.at(key, time), Some(Version::Found(_) | Version::Gone))
     }
 
     /// Return the items whose results a version would have changed. There are none if it has the value that they got.
@@ -222,7 +262,7 @@ impl Versions {
 
     /// Return the items of any time that have found a version of a key or none, unless it has one up to this time.
     pub(super) fn uses_of_first(&self, key: &Key, time: i64, by_own_key: bool) -> Vec<Uses> {
-        if matches!(self.at(key, time), Some(Version::Found(_) | Version::Gone)) {
+        if !self.begins_after(key, time) {
             return Vec::new();
         }
         let found = self.rows.get(key).and_then(|it| it.state.lookups.as_ref());
@@ -342,9 +382,7 @@ impl Versions {
         }
         // Those items may have no row now, so a later version is late for them.
         if let Some(used) = row.lookups {
-            let missed = &mut self.missed.touch_or(key, || used.clone()).state;
-            missed.until = missed.until.max(used.until);
-            missed.scope = missed.scope.with(&used.scope).without_writer();
+            self.include(key, false, &used);
         }
         uses
     }

@@ -498,7 +498,9 @@ impl Watermarks {
                     self.reach(number, time, false, out);
                 }
             }
-            News::Writes(_, News::MOVED) if !self.numbers.contains_key(&(port, origin)) => {}
+            News::Writes(key, News::MOVED) if !self.numbers.contains_key(&(port, origin)) => {
+                self.add_former_writer(&key, writer.1, out);
+            }
             News::Writes(key, after) => {
                 let after = if after == News::MOVED { UNKNOWN } else { after };
                 let number = self.number_of(port, origin, epoch, out);

@@ -362,7 +362,8 @@ impl Heads {
             .into_iter()
             .map(|(key, row)| (key, row.last))
             .chain(ended);
-        let later = all.filter(|(_, last)| *last > gap.since);
+        let later =
+            all.filter(|(_, last)| *last > gap.since || (gap.is_filled && *last == gap.since));
         later.map(|(key, last)| (key.clone(), last)).collect()
     }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::origins::DAY;
 use super::{NOTHING, UNKNOWN, Watermarks};
+use crate::operator::invalid::Repaired;
 use crate::operator::keyed::Key;
 use crate::operator::{Item, Out};
 use crate::origin::{BOUNDED, Origin, WriterId};
@@ -52,9 +53,14 @@ impl Watermarks {
             return;
         }
         // An item without a time of publication comes too late as well, such as the result of an origin that has ended.
-        let last = (self.keys.get(&item.key)).and_then(|it| it.state.last.as_ref());
-        if last.is_some_and(|last| time <= last.fired) {
+        let fired = self.fired_early(&item.key);
+        if time <= fired && fired != UNKNOWN {
             item.mark(STATE_EARLY);
+            if self.signal.repaired == Repaired::None {
+                // No repair corrects the results of that timer.
+                self.lose_late(&item.key, item, (time, fired), out);
+                item.mark(STATE_PARTIAL);
+            }
         }
         let published = match item.origin.published {
             _ if item.origin.id.is_local() => 0,

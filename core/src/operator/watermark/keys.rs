@@ -56,7 +56,7 @@ impl Default for KeyTime {
 
 impl KeyTime {
     /// Returns whether the writer is new.
-    fn add_source(&mut self, writer: WriterId, most: usize) -> bool {
+    pub(super) fn add_source(&mut self, writer: WriterId, most: usize) -> bool {
         let is_new = writer.producer != STORE
             && writer != WriterId::default()
             && !self.sources.contains(&writer);

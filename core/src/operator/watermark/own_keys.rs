@@ -132,6 +132,15 @@ impl Watermarks {
         }
     }
 
+    /// Let the gaps of a writer apply to a key that a repair has given one of its origins, which has ended.
+    pub(super) fn add_former_writer(&mut self, key: &Key, writer: WriterId, out: &mut Out) {
+        if self.stage != 0 && !self.gaps_of_writer(writer).is_empty() {
+            let most = self.writers_max();
+            self.keys.touch(key).state.add_source(writer, most);
+            self.repeat_gaps_of(writer, out);
+        }
+    }
+
     fn gaps_of_writer(&self, writer: WriterId) -> Vec<Gap> {
         let gaps = self.gaps.of(writer..=writer).map(|(_, gap)| gap);
         (gaps.filter(|gap| gap.scope == Scope::Writer).cloned()).collect()

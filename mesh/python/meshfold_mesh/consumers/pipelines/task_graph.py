@@ -231,7 +231,6 @@ class TaskGraph:
         correct_table(self.graph, route, events)
         if route in self.spec.table_inputs:
             # The lookups know which events have used these versions.
-            self.repairs.invalidate_rows(route, events)
             return
         causes = [(Range(Keys("key", key_text(own)), own.time, own.time), own.producer) for own in events]
         self.repairs.invalidate(route, causes)
@@ -308,9 +307,7 @@ class TaskGraph:
     def _awaits_repair(self) -> bool:
         """Whether readers must not hear of its progress yet, because a result is provisional until then."""
         since_ns = self.repairs.waiting_since_ns("awaited") if self.repairs.invalid else None
-        if since_ns is None or self._wall_ns() - since_ns >= REPORTS_HELD_NS:
-            return False
-        return self.task.progress is None or not self.task.progress.has_changed_gaps
+        return since_ns is not None and self._wall_ns() - since_ns < REPORTS_HELD_NS
 
     def _results(self, *, is_prompt: bool) -> list[OutputBatch]:
         """Take the live results, and then the corrections."""
@@ -349,8 +346,9 @@ class TaskGraph:
                 progress.plan_reset()
             if offset is not None:
                 progress.record_inputs(offset.first_keys.keys())
-            with_reports = outputs if self._awaits_repair else progress.around(outputs)
-            self.repairs.record_checkpoint(has_report=len(with_reports) > len(outputs))
+            is_held = self._awaits_repair
+            with_reports = progress.around(outputs, is_held=is_held)
+            self.repairs.record_checkpoint(has_report=not is_held and len(with_reports) > len(outputs))
             outputs = outputs if self.replay.is_silent else with_reports
         outputs = [*gaps, *self.recorder.take_reports(), *outputs]
         if repeats is not None:

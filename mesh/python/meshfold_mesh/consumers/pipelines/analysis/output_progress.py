@@ -32,7 +32,6 @@ from meshfold_native import (
     OperatorInfo,
     Report,
     format_level_of,
-    has_changed_gaps,
     install_announcer,
     now_ns,
     progress_interval,
@@ -188,31 +187,34 @@ class OutputProgress:
         """The seconds after which a checkpoint should release a report, or infinity."""
         return min((max(self._due_s(output), output.linger_s) for output in self._outputs), default=math.inf)
 
-    @property
-    def has_changed_gaps(self) -> bool:
-        """Whether the next checkpoint needs a report, because no state keeps the news of a filled gap."""
-        return any(has_changed_gaps(self._graph, output.announcer) for output in self._outputs)
+    def around(self, results: Sequence[OutputBatch], *, is_held: bool = False) -> list[OutputBatch]:
+        """Return the results of a checkpoint with the reports that are due.
 
-    def around(self, results: Sequence[OutputBatch]) -> list[OutputBatch]:
-        """Return the results of a checkpoint with the reports that are due."""
+        :param is_held: whether no origin may advance or end yet
+        """
         before: list[OutputBatch] = []
         after: list[OutputBatch] = []
         written = {batch.address for batch in results}
         for output in self._outputs:
             if output.route.address in written:
                 output.result_ns = now_ns(self._graph)
-            if self._due_s(output) <= 0:
-                output.reported_ns = now_ns(self._graph)
-                output.is_urgent = False
-                output.reports += 1
-                if resets := output.reset_ns <= output.reported_ns:
-                    output.reset_ns = math.inf
-                devices = self._devices if output.keeps_devices else None
-                first, last = take_progress(self._graph, output.announcer, self._siblings, resets, devices)
+            if is_held or self._due_s(output) <= 0:
+                first, last = self._take(output, is_held=is_held)
                 before += (report_batch(output.route, content) for content in first)
                 after += (report_batch(output.route, content) for content in last)
-            if output.is_stopping:
+            if output.is_stopping and not is_held:
                 address = output.route.address
                 seq = stop_seq(format_level_of(self._graph), of_task=True)
                 after.append(OutputBatch(address, seq, 0, Report().encode(), b"", PROGRESS_SCHEMA))
         return [*before, *results, *after]
+
+    def _take(self, output: _Output, *, is_held: bool) -> tuple[list[bytes], list[bytes]]:
+        resets = False
+        if not is_held:
+            output.reported_ns = now_ns(self._graph)
+            output.is_urgent = False
+            output.reports += 1
+            if resets := output.reset_ns <= output.reported_ns:
+                output.reset_ns = math.inf
+        devices = self._devices if output.keeps_devices else None
+        return take_progress(self._graph, output.announcer, self._siblings, resets, devices, is_held)

@@ -6,7 +6,7 @@ It has only the operators before that output, and starts no actor. See `core/src
 import asyncio
 import time
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -64,6 +64,8 @@ class StoredInput(NamedTuple):
     events: list[Event[Any]]
     #: also its outages
     gaps: list[Gap]
+    #: the full keys of which it has a replaced or withdrawn event
+    revised: Collection[str | None] = ()
 
 
 class BatchRun:

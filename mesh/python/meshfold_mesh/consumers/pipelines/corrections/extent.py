@@ -17,7 +17,7 @@ from meshfold_mesh.consumers.pipelines.corrections.reach import Reach, Source, S
 from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Keys, Range
 from meshfold_native import observed_items
 
-__all__ = ("Extent", "Needs")
+__all__ = ("SILENT_NS_MAX", "Extent", "Needs")
 
 #: A result that combines several meters stops waiting for the next values of one after so long.
 SILENT_NS_MAX: Final = 8 * 86_400 * 10**9
@@ -72,6 +72,14 @@ class Extent:
                 self._seen[step] = {}
                 for key, count, times, last_ns in observed_items(graph, step.operator, step.number):
                     self._seen[step].setdefault(key, []).append(_Series(count, times, last_ns))
+
+    def expect(self, revised: Collection[tuple[Route[Any], str | None]]) -> None:
+        """Count the keys of some inputs as seen, because a revision may have taken their only item."""
+        for step in (own for own in self._seen if own.has_meters):
+            for route, key in revised:
+                keys = self._reach.keys_into(step, route, Keys("key", key))
+                if keys is not None and keys.scope == "key":
+                    self._seen[step].setdefault(keys.text, [_UNSEEN])
 
     @property
     def keys(self) -> set[str | None]:

@@ -4,26 +4,14 @@ The input of a repair may have no event of a device that has a gap. So the live 
 it has written.
 """
 
-from collections.abc import Sequence
 from typing import Any
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach, Source, Step
 from meshfold_mesh.consumers.ranges import ALL_KEYS, Keys, Range
-from meshfold_native import Gap, follow_moves, inherit_key_writers, last_regrouped, regrouped_keys
+from meshfold_native import Gap, inherit_key_writers, regrouped_keys
 
-__all__ = (
-    "LastKeys",
-    "affected_by_missing",
-    "follow_keys",
-    "gaps_of_producer",
-    "inherit_writers",
-    "last_keys",
-    "tracking",
-)
-
-#: For each such stage of a batch run, the last item of each device: its keys before and behind, and its time.
-type LastKeys = Sequence[Sequence[tuple[str | None, str | None, int]]]
+__all__ = ("affected_by_missing", "gaps_of_producer", "inherit_writers", "tracking")
 
 
 def tracking(reach: Reach) -> list[Step]:
@@ -35,17 +23,6 @@ def inherit_writers(run: Reach, live: Reach) -> None:
     """Let the stages of a batch run know the keys that each device has written."""
     for own, known in zip(tracking(run), tracking(live), strict=True):
         inherit_key_writers(run.graph, (own.operator, own.number), live.graph, (known.operator, known.number))
-
-
-def last_keys(run: Reach) -> LastKeys:
-    """Return the keys that the devices have had last in a batch run."""
-    return [last_regrouped(run.graph, step.place) for step in tracking(run)]
-
-
-def follow_keys(live: Reach, found: LastKeys) -> None:
-    """Let the keys of the live graph wait for the devices that a repair has moved to them."""
-    for step, items in zip(tracking(live), found, strict=False):
-        follow_moves(live.graph, step.place, items)
 
 
 def affected_by_missing(

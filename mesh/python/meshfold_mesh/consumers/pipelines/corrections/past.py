@@ -27,8 +27,6 @@ class Past(msgspec.Struct, array_like=True):
     kept_ns: int = FIRST_NS
     #: Pairs of a time of storage, and the earliest event time among the input that it has read from then on.
     oldest: list[tuple[int, int]] = []
-    #: Repairs may have looked up rows for earlier events, which the live lookups do not know.
-    repaired_ns: int = FIRST_NS
     #: Running state that has begun with input stored up to this time cannot be recomputed, because a function
     #: has been edited since, the task has had another producer, or it could not correct its results yet.
     state_ns: int = FIRST_NS

@@ -68,6 +68,11 @@ class Step:
         return self.stage.memory in ("all", "pause", "values", "presence")
 
     @property
+    def has_meters(self) -> bool:
+        """Whether it is a window whose results depend on the neighbouring values of their key."""
+        return self.stage.memory == "values" and not self.stage.running
+
+    @property
     def is_unbounded(self) -> bool:
         """Whether a result may depend on all earlier items."""
         return (self.stage.kind == "unbounded" and not self.is_instant) or bool(self.stage.running)
@@ -99,14 +104,6 @@ class Reach:
         #: side effects, or an input has no history. "closed": one has `late=`, or is `results("first")`
         self.outcome: Final[Outcome] = (
             "closed" if steps.is_closed else "marked" if steps.is_unbounded else "recomputed"
-        )
-        lookups = [step for step in self.steps if step.tables]
-        #: the tables in which a repair may look up other rows than the live graph has
-        self.indirect_tables: Final = frozenset(
-            table
-            for step in lookups
-            for table in (step.tables if len(lookups) > 1 or not step.stage.looks_up_own_key else ())
-            if isinstance(table, Route)
         )
         #: whether a window publishes its result so far
         self.has_updates: Final = steps.has_updates
@@ -166,6 +163,10 @@ class Reach:
     def keys_at(self, step: Step, keys: Keys) -> Keys:
         """Return the keys of a stage that keys of the output can depend on."""
         return _union([own for source in self.sources if (own := _keys_before(source, step, keys))]) or keys
+
+    def keys_into(self, step: Step, input: Route[Any], keys: Keys) -> Keys | None:
+        """Return the keys that keys of an input have at a stage. None if it does not lead there."""
+        return _keys_behind(step, input, keys)
 
     def keys_from(self, step: Step, keys: Keys) -> Keys:
         """Return the keys of the output that keys of a stage can affect."""

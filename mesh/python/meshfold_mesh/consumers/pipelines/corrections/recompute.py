@@ -11,8 +11,7 @@ from typing import Any, Final, NamedTuple
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.corrections.batch_run import BatchRun, StoredInput
-from meshfold_mesh.consumers.pipelines.corrections.extent import Extent, Needs
-from meshfold_mesh.consumers.pipelines.corrections.key_writers import LastKeys, last_keys
+from meshfold_mesh.consumers.pipelines.corrections.extent import SILENT_NS_MAX, Extent, Needs
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.running_states import RecomputedState, RunningStates
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
@@ -25,7 +24,7 @@ from meshfold_mesh.consumers.ranges import (
     joined_key,
     key_text,
 )
-from meshfold_native import Gap, cut_running, split_key
+from meshfold_native import Gap, cut_running, findings_of, split_key
 
 __all__ = ("ReadInput", "Recomputed", "StoredInput", "covering", "recompute")
 
@@ -63,7 +62,8 @@ class Recomputed(NamedTuple):
     needed_since_of: dict[Route[Any], int]
     #: for each stage in `Reach.running`, if the repair has `RunningStates`
     states: Sequence[RecomputedState] = ()
-    last_keys: LastKeys = ()
+    #: for each stage in `Reach.steps`, what the live graph must know of the run
+    findings: Sequence[bytes] = ()
 
 
 async def recompute(
@@ -115,6 +115,11 @@ class _Recomputation:
         self._earlier: dict[Route[Any], tuple[int, int]] = {}
         self._failed_ticks: list[tuple[Event[Any], str]] = []
         self._newest_ns = FIRST_NS
+        self._revised: set[tuple[Route[Any], str | None]] = set()
+        #: A key that is silent in the range shows only where the cause is that its next result is affected.
+        self._since_ns = results.since_ns
+        if keys is None and any(step.has_meters for step in reach.steps):
+            self._since_ns = min(results.since_ns, max(cause_until_ns, results.since_ns - SILENT_NS_MAX))
 
     async def run(self) -> Recomputed:
         results = self._results
@@ -123,7 +128,7 @@ class _Recomputation:
             end_ns = Extent(self._reach, heads=self._heads).end(self._cause_ns, results.keys, Needs())
             wanted = self._grown(results._replace(until_ns=max(results.since_ns, end_ns)), 2)
         while True:
-            planned = Extent(self._reach).needs(wanted, [results.keys])
+            planned = Extent(self._reach).needs(wanted._replace(since_ns=self._since_ns), [results.keys])
             with ExitStack() as stack:
                 run = stack.enter_context(
                     closing(BatchRun(self._wiring, self._reach, wanted, planned.until_ns))
@@ -136,6 +141,7 @@ class _Recomputation:
                 gaps = await self._feed(run, wanted, planned)
                 is_whole = all(self._since(*own) == FIRST_NS for own in planned.streams.items())
                 extent = Extent(run.reach, run.graph, is_whole=is_whole, heads=self._heads)
+                extent.expect(self._revised)
                 needs = extent.needs(wanted, self._selections)
                 ends = self._ends(run, extent, needs)
                 is_short = max(ends.values(), default=FIRST_NS) > wanted.until_ns < results.until_ns
@@ -204,6 +210,7 @@ class _Recomputation:
                     stored = stored._replace(events=[e for e in stored.events if key_text(e) in keys])
                 if self._reach.retimes:
                     self._newest_ns = max([self._newest_ns, *(event.time for event in stored.events)])
+                self._revised.update((route, key) for key in stored.revised)
                 inputs.append((route, stored))
             count = sum(len(stored.events) for _, stored in inputs)
             await run.feed(inputs)
@@ -277,7 +284,7 @@ class _Recomputation:
                 )
                 for step, heads in zip(run.reach.running, self._heads, strict=False)
             ],
-            last_keys(run.reach),
+            [findings_of(run.graph, step.place) for step in run.reach.steps],
         )
 
 

@@ -19,7 +19,7 @@ from meshfold_mesh.consumers.pipelines.corrections.difference import (
     updates_between,
     with_earlier_versions,
 )
-from meshfold_mesh.consumers.pipelines.corrections.key_writers import LastKeys, gaps_of_producer
+from meshfold_mesh.consumers.pipelines.corrections.key_writers import gaps_of_producer, tracking
 from meshfold_mesh.consumers.pipelines.corrections.present import (
     Present,
     last_by_key,
@@ -51,6 +51,9 @@ __all__ = (
 #: The causes of the gaps that concern only the keys which their producer writes.
 OF_OWN_KEYS: Final = ("source", "clock_step")
 
+#: The causes of the gaps that the live graph passes on until they are filled.
+_REPORTED_AGAIN: Final = ("offline", "behind")
+
 #: An input, and one of its producers.
 type _Writer = tuple[Route[Any], bytes]
 
@@ -72,6 +75,8 @@ class StoredRange(NamedTuple):
     omissions: Sequence[tuple[int, Gap]] = ()
     #: further gaps, each with its producer: those of `OF_OWN_KEYS` that name neither a device nor a key
     writer_gaps: Sequence[tuple[bytes, Gap]] = ()
+    #: see `StoredInput`
+    revised: Collection[str | None] = ()
 
 
 class Store(Protocol):
@@ -145,7 +150,8 @@ class RepairOutcome:
     present: list[Present] = field(default_factory=list[Present])
     #: the running states for the live graph. None if it could not recompute them
     states: Sequence[RecomputedState] | None = None
-    last_keys: LastKeys = ()
+    #: see `Recomputed`
+    findings: Sequence[bytes] = ()
     #: the differences in a closed period
     closed: list[Change] = field(default_factory=list[Change])
     #: the results that stay wrong or missing, because they are of an earlier version, or input is gone
@@ -212,7 +218,7 @@ class _Inputs:
             if (route, producer) not in self.unrelated
             for own in gaps_of_producer(self._reach, route, producer, gap)
         )
-        return StoredInput(stored.events, [*stored.gaps, *related, *stored.losses, *missing])
+        return StoredInput(stored.events, [*stored.gaps, *related, *stored.losses, *missing], stored.revised)
 
 
 def _selector(ranges: Collection[Range]) -> Callable[[Event[Any]], bool]:
@@ -241,7 +247,7 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     outcome = RepairOutcome(
         may_return=inputs.has_losses or bool(stored.losses),
         failures=recomputed.failures,
-        last_keys=recomputed.last_keys,
+        findings=recomputed.findings,
         events=inputs.events + len(stored.events),
         lookback_ns=plan.results.since_ns - max(recomputed.needed_since_ns, 0),
     )
@@ -458,7 +464,7 @@ def _rest_of(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> Gap | None:
     if (
         done.until_ns < done.since_ns
         or not any(other.union(done) == other for other in plan.ranges)
-        or any(done.overlaps(Range.of_gap(other)) for other in recomputed.gaps)
+        or any(done.overlaps(Range.of_gap(it)) for it in recomputed.gaps if it.cause not in _REPORTED_AGAIN)
     ):
         return None
     is_filled = done == own
@@ -510,7 +516,9 @@ def _decide(
             outcome.unknown += [Change.marking(event)] * (
                 before is None and lacks_input and is_partial(event)
             )
-            stays_partial = change.kind != "withdrawal" and (before is None or is_partial(before))
+            # A repair may move a silent device to a key whose results have not waited for it.
+            was_partial = before is None or is_partial(before) or bool(tracking(plan.reach))
+            stays_partial = change.kind != "withdrawal" and was_partial
             if not (stays_partial and is_doubtful(event)):
                 outcome.changes.append(change)
             elif before is None or is_first or before.payload != event.payload:

@@ -4,7 +4,7 @@ This module uses no network. Call its methods between steps.
 
 Invariants:
 - A range enters the checkpoint that passes its cause, and leaves with the one that has its corrections.
-- In the live graph, a repair changes only running state and the writers of keys.
+- In the live graph, a repair changes only running state, the writers of keys, and which rows were used.
 - The results of a repair invalidate nothing.
 - The live graph may hold a wrong value for a range that is still open. Its result is provisional or tainted
   until a repair has checked it.
@@ -33,11 +33,7 @@ from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
     InvalidRanges,
     State,
 )
-from meshfold_mesh.consumers.pipelines.corrections.key_writers import (
-    affected_by_missing,
-    follow_keys,
-    tracking,
-)
+from meshfold_mesh.consumers.pipelines.corrections.key_writers import affected_by_missing, tracking
 from meshfold_mesh.consumers.pipelines.corrections.past import Past
 from meshfold_mesh.consumers.pipelines.corrections.pending_changes import PendingChanges
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
@@ -48,12 +44,15 @@ from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, FinalTim
 from meshfold_native import (
     batch_events,
     correction_indices,
+    expect_findings,
     final_times,
     has_mixed_writers,
     hold_back_batch,
     set_repair_edge,
     set_repaired_outputs,
+    take_findings,
     take_invalid,
+    withhold_times,
 )
 
 __all__ = ("Repairs",)
@@ -205,15 +204,6 @@ class Repairs:
                 if (keys := reach.keys_of(route, cause.keys)) is not None:
                     self._add_cause(address, cause._replace(keys=keys), producer, "input")
 
-    def invalidate_rows(self, route: Route[Any], rows: Iterable[Event[Any]]) -> None:
-        """Record that a table has changed, in case that only a repair has looked up these rows."""
-        until_ns = self.past.repaired_ns
-        late = [row for row in rows if row.time < until_ns and not self.is_rebuilding]
-        for address, (_, reach) in self._outputs.items():
-            if reach.outcome == "recomputed" and route in reach.indirect_tables:
-                for row in late:
-                    self._add_cause(address, Range(ALL_KEYS, row.time, until_ns - 1), row.producer, "stage")
-
     def invalidate_open(self, stored_ns: int, rebuilt: Container[str]) -> None:
         """Have the results recomputed that are not final yet, because a function was edited.
 
@@ -262,7 +252,11 @@ class Repairs:
             for tag, producer, gap in causes:
                 if tag in addresses and not (gap.cause == "retired" and self._has_own_keys(addresses[tag])):
                     origin: _Found = "loss" if gap.cause in ("lost", "rebuild", "before_start") else "stage"
-                    self._add_cause(addresses[tag], Range.of_gap(gap), producer, origin)
+                    cause = Range.of_gap(gap)
+                    if gap.cause == "late_version":
+                        # The items that have found no row may precede the first result.
+                        cause = cause._replace(since_ns=max(cause.since_ns, min(cause.until_ns, 0)))
+                    self._add_cause(addresses[tag], cause, producer, origin)
         self.erasers.clear()
 
     def _has_own_keys(self, address: str) -> bool:
@@ -368,9 +362,12 @@ class Repairs:
             self.invalid.add(own, now_ns)
             if state == "awaited":
                 awaited[key] = own
-        if not (provisional or partial):
-            return output
-        return replace(output, meta=hold_back_batch(output.meta, provisional, partial))
+        meta = output.meta
+        if self.waiting_since_ns("awaited") is not None:
+            meta = withhold_times(self._graph, route, meta, provisional)
+        return replace(
+            output, meta=hold_back_batch(meta, provisional, partial) if provisional or partial else meta
+        )
 
     def _check_updates(self, address: str, events: Sequence[Event[Any]]) -> None:
         """Have the results so far recomputed that may come from a wrong state."""
@@ -457,8 +454,8 @@ class Repairs:
                     self.invalid.add(waits, now_ns)
                 continue
             assert self._wiring is not None
-            if reach.indirect_tables and not is_marking:
-                self.past.repaired_ns = max(self.past.repaired_ns, min(results.until_ns + 1, now_ns))
+            for step in () if is_marking else reach.steps:
+                expect_findings(self._graph, step.place)
             return RepairPlan(
                 self._wiring,
                 route,
@@ -536,8 +533,11 @@ class Repairs:
             self.invalid.add(again, self._now_ns(), wait_ns=wait_ns)
 
     def restore(self, plan: RepairPlan, outcome: RepairOutcome) -> bool:
-        """Give the live graph the states of a repair. Return False if that has to be repeated."""
-        follow_keys(plan.reach, outcome.last_keys)
+        """Give the live graph what a repair has found. Return False if that has to be repeated."""
+        stages = zip(plan.reach.steps, outcome.findings, strict=False)
+        if sum(take_findings(self._graph, step.place, own) for step, own in stages if own):
+            self.give_up(0)
+            return False
         states = plan.states
         taken = self.invalid.taken
         if states is None:
@@ -594,6 +594,7 @@ class Repairs:
         now_ns = self._now_ns()
         restored = self._restored
         end_ns = plan.results.until_ns
+        self._follow_withdrawals(plan, outcome)
         for own in self._finish():
             if restored is not None and not outcome.may_return:
                 own.right = max(own.right, restored.right)
@@ -613,6 +614,15 @@ class Repairs:
             if rest.since_ns <= rest.until_ns and not is_settled:
                 waits = replace(own, results=rest, state="open", attempts=0)
                 self._add_open(waits, outcome, now_ns)
+
+    def _follow_withdrawals(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
+        """Invalidate the next result of a meter behind `key_by`, which may have no item in the range."""
+        reach = plan.reach
+        regroups = reach.keeps_keys and not reach.has_input_keys
+        if regroups and plan.results.keys.scope != "key" and any(step.has_meters for step in reach.steps):
+            for event in (own.event for own in outcome.changes if own.kind == "withdrawal"):
+                cause = Range(Keys("key", key_text(event)), event.time, event.time)
+                self._add_cause(plan.output.address, cause, b"", "stage")
 
     def _add_open(self, waits: Invalid, outcome: RepairOutcome, now_ns: int) -> None:
         """Add a range, and its keys that have a result which the live graph may never publish."""

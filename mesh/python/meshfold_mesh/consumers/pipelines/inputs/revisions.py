@@ -19,7 +19,6 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CurrentVersions
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.ranges import FIRST_NS
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.durable import ReaderOffset
@@ -89,9 +88,6 @@ class InputRevisions:
             entering = {event.id for at, event in enumerate(events) if at not in revisions}
             if late := [event for event in repaired if event.id in entering]:
                 items.append(WorkItem([], action=partial(graph.take_revisions, route, late)))
-        if route in graph.spec.table_inputs and graph.repairs.past.repaired_ns > FIRST_NS:
-            rows = [event for at, event in enumerate(events) if at not in revisions]
-            items.append(WorkItem([], action=partial(graph.repairs.invalidate_rows, route, rows)))
         if not revisions:
             return [*items, item] if events else []
         for is_revision, run in groupby(enumerate(events), lambda pair: pair[0] in revisions):

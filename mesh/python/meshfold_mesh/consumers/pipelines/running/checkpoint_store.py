@@ -198,6 +198,7 @@ class CheckpointStore:
             [*stored.expired, *(_gap("lost", None, ns, *parts) for parts, ns in last_skipped.items())],
             is_open or any(event.provisional for event in events),
             writer_gaps=stored.writer_gaps,
+            revised={key_text(event) for event in versions if event.replaces},
         )
 
     async def written_keys(
