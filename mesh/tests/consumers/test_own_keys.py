@@ -221,6 +221,45 @@ async def test_the_wait_for_a_dead_meter_follows_a_corrected_contract(
     assert await results(mesh, DAYS) == {"ann": [4.0], "bob": [6.0 if returns else (5.0,)]}
 
 
+@pytest.mark.parametrize("days", [0, 9], ids=["silent", "given up"])
+async def test_a_bill_waits_for_a_dead_meter_whose_readings_precede_its_contract(
+    simulated_mesh: SimulatedMesh, days: int
+) -> None:
+    mesh = simulated_mesh
+    kwh = mf.route("{meter}/power/readings", float, retention="90d")
+    contracts = mf.route("office/power/contracts", str, retention="90d")
+
+    async def app(node: mf.Node, stop: asyncio.Event) -> None:
+        joined = node.pipe(kwh).lookup_join(contracts, key_by=(mf.device, mf.key))
+        keyed = joined.key_by(lambda pair: pair[1], waits_for="writers").map(lambda pair: pair[0])
+        keyed.tumbling_window("1d", aggregate=mf.sum_()).into(DAYS, name="days")
+
+    async def read(meter: str, *hours: int) -> None:
+        own = await mesh.until(lambda: mesh.node(meter))
+        await own.publish_many(kwh.of(meter), [1.0] * len(hours), times=[PAST + at * HOUR for at in hours])
+        await mesh.advance(20)
+
+    node, *_ = await mesh.start(("office", app), "flat", "shop", "garage")
+    await node.publish_many(contracts, ["ann", "bob"], keys=["flat", "shop"], times=[PAST] * 2)
+    await mesh.advance(5)
+    for meter in ("flat", "shop", "garage"):
+        await read(meter, 1, 5)
+    mesh.kill("garage")
+    if days:
+        await mesh.skip(f"{days}d")
+        await read("flat", 6)
+    await node.publish(contracts, "bob", key="garage", time=PAST)
+    await mesh.advance(20)
+    await read("flat", 25)
+    await read("shop", 25)
+    assert await results(mesh, DAYS) == ({"ann": [3.0], "bob": [(4.0,)]} if days else {"ann": [2.0]})
+
+    await mesh.restart("garage")
+    await read("garage", 9, 25)
+    await mesh.advance(40)
+    assert (await results(mesh, DAYS))["bob"] == [5.0]
+
+
 async def test_status_suggests_the_choice_if_a_meter_holds_back_other_keys(
     simulated_mesh: SimulatedMesh,
 ) -> None:

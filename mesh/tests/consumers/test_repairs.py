@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 import meshfold as mf
+from meshfold.core import increase
 from meshfold.testing import SimulatedMesh, SimulatedSink
 from meshfold_mesh.node.apps.runner import App
 
@@ -299,6 +300,48 @@ async def test_a_withdrawn_price_corrects_the_later_totals_of_a_scan(simulated_m
     await shop.sell(till, (40, 1))
 
     assert await shop.rows(books) == {10: 2, 30: 4, 40: 6}
+
+
+async def test_a_late_price_corrects_a_bill_that_only_a_repair_has_looked_up(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        sums = node.pipe(SALES).tumbling_window("1m", aggregate=mf.sum_())
+        sums.lookup_join(PRICES, lambda cups, cents: cups * cents).into(MINUTES, name="bills")
+
+    office, till, market = await simulated_mesh.start(("office", app_of(declare)), "till", "market")
+    await shop.sell(market, (0, 2), route=PRICES)
+    await shop.sell(till, (10, 1), (610, 1))
+    await shop.sell(till, (70, 3), key="jam")
+    await shop.sell(till, (310, 4))
+    assert await shop.rows(office) == {0: 2, 300: 8}
+    await shop.sell(market, (0, 5), key="jam", route=PRICES)
+    await shop.sell(market, (200, 3), route=PRICES)
+    await simulated_mesh.advance(10)
+    assert await shop.rows(office) == {0: 2, 300: 12}
+    assert await shop.rows(office, key="jam") == {60: 15}
+
+
+@pytest.mark.parametrize("regroups", ["before", "behind"])
+async def test_a_withdrawal_corrects_the_next_result_of_a_meter_that_seldom_sends(
+    simulated_mesh: SimulatedMesh, regroups: str
+) -> None:
+    shop = Shop(simulated_mesh)
+
+    def declare(node: mf.Node) -> None:
+        pipe = node.pipe(SALES)
+        pipe = pipe.key_by(lambda _: "all") if regroups == "before" else pipe
+        pipe = pipe.tumbling_window("1m", aggregate=increase())
+        pipe = pipe.key_by(lambda _: "all") if regroups == "behind" else pipe
+        pipe.map(round).into(MINUTES, name="usage")
+
+    office, till = await simulated_mesh.start(("office", app_of(declare)), "till")
+    _, wrong, *_ = await shop.sell(till, (10, 100), (1810, 105), (3610, 110), (5410, 120))
+    await till.withdraw(SALES, wrong.id)
+    await simulated_mesh.advance(30)
+    assert await shop.rows(office, key="all") == {0: 0, 3600: 10}
 
 
 async def test_a_redriven_dead_letter_corrects_its_window(simulated_mesh: SimulatedMesh) -> None:

@@ -67,6 +67,8 @@ def _unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
         # A key knows of an origin only from its first row, which may be that of a window.
         yield _EVERYWHERE
     has_join = any(stage.kind == "join" for stage in stages)
+    # The announcement of a backlog reaches only the first stage that waits.
+    is_join_first = next((stage.kind for stage in stages if stage.kind not in STATELESS), "") == "join"
     before = list(takewhile(lambda stage: stage.kind in ("map", "filter"), stages))
     for device in plan.clocks if is_shared(plan, stages) or has_join else ():
         begin_s, end_s = plan.outage(device)
@@ -77,7 +79,7 @@ def _unannounced(plan: Plan, stages: Sequence[Stage]) -> Iterator[Span]:
             # A successor is another writer.
             origin = own.side, own.key if plan.layout != "fleet" else None, own.at_s >= replaced_s
             stored_s = end_s if begin_s - plan.slack_s <= own.at_s < end_s else own.at_s
-            if not is_shared(plan, stages) and plan.layout == "fleet":
+            if not is_shared(plan, stages) and plan.layout == "fleet" and is_join_first:
                 # The device announces its backlog on both routes before it sends any.
                 stored_s = own.at_s
             if plan.declared_sides(device):
@@ -182,7 +184,9 @@ def _late(output: Output) -> list[Span]:
 
 
 def _unrepaired(output: Output) -> list[Span]:
-    return [] if output.is_repaired or output.plan.edit else _late(output)
+    if output.is_repaired:
+        return []
+    return [*_too_early(output), *(() if output.plan.edit else _late(output))]
 
 
 def _behind_gaps(output: Output) -> list[Span]:
@@ -206,6 +210,15 @@ def _late_and_lost(output: Output) -> list[Span]:
         for own in _late(output)
         if None in (gap.device, own.device) or gap.device == own.device
     ]
+
+
+def _in_gap_of_other(output: Output) -> list[Span]:
+    """Return the results of all keys in the times of a gap that has crossed a route without its device."""
+    plan = output.plan
+    before = [stage for consumer in plan.consumers[: len(output.chain) - 1] for stage in consumer.stages]
+    has_devices = plan.layout == "fleet" and all(stage.by != "device" for stage in before)
+    is_unnamed = before and not has_devices and output.is_repaired
+    return [gap._replace(device=None) for gap in planned_gaps(output)] if is_unnamed else []
 
 
 def _unpaced(output: Output) -> list[Span]:
@@ -281,14 +294,6 @@ def _too_early(output: Output) -> list[Span]:
     return [span for span in _early(output) if not (is_prompt and plan.clocks[span.device or ""] == "right")]
 
 
-def _unrepaired_early(output: Output) -> list[Span]:
-    return [] if output.is_repaired else _too_early(output)
-
-
-def _behind_too_early(output: Output) -> list[Span]:
-    return _unrepaired_early(output) if any(stage.kind in TIMERS for stage in output.stages[:-1]) else []
-
-
 def _moving(output: Output) -> list[Span]:
     stages = output.stages
     return [_EVERYWHERE] * (len(stages) > 2 and stages[-3].kind in TIME_WINDOWS and stages[-2].by == "parity")
@@ -319,7 +324,8 @@ def _bills_before_refill(output: Output) -> Iterable[Span]:
 ALLOWANCES: Final = (
     Allowance(
         "limit",
-        "behind unbounded state, late input and corrections are a gap, and taint the results",
+        "behind unbounded state, late input, corrections and the events that an early timer has missed are a "
+        "gap, and taint the results",
         (*_MARKED, Flaw.TAINTED, Flaw.GAP),
         _unrepaired,
     ),
@@ -338,6 +344,12 @@ ALLOWANCES: Final = (
     Allowance("limit", "a repair marks its results", (Flaw.RECOMPUTED,), _with_repairs),
     Allowance(
         "limit", "a repair does not replace a tainted value whose input is lost", _MARKED, _late_and_lost
+    ),
+    Allowance(
+        "limit",
+        "a repair cannot tell which keys a writer of an earlier pipeline has, so its gap taints all of them",
+        (Flaw.TAINTED,),
+        _in_gap_of_other,
     ),
     Allowance(
         "limit",
@@ -373,18 +385,6 @@ ALLOWANCES: Final = (
         "a new reader takes the replacement of a stamped reading as an event with a time of its own",
         (Flaw.EARLY,),
         _replayed_corrections,
-    ),
-    Allowance(
-        "bug",
-        "a timer that has fired by the clock has a final result, although an earlier event follows",
-        (*_MARKED, Flaw.NO_GAP, Flaw.NO_TAINT),
-        _unrepaired_early,
-    ),
-    Allowance(
-        "bug",
-        "the stages after such a timer do not mark all rows that it has changed",
-        (Flaw.NOT_EARLY,),
-        _behind_too_early,
     ),
     Allowance(
         "limit",

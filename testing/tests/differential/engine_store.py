@@ -78,16 +78,17 @@ def open_gaps(entries: Iterable[tuple[int, Entry]], rewinds: Rewinds) -> list[Ga
 
 
 def _by_producer(entries: Iterable[tuple[int, Entry]], rewinds: Rewinds) -> list[tuple[bytes, Gap]]:
-    """A loss begins after the events before it."""
+    """A loss begins with the event before it, as in a history."""
     gaps: dict[tuple[bytes, int], Gap] = {}
-    last: dict[tuple[bytes, str | None], dict[str | None, int]] = {}
+    last_ns: dict[tuple[bytes, str | None], int] = {}
     for stored_ns, entry in entries:
-        times = last.setdefault((entry.producer, entry.device), {})
-        times |= {event.key: event.time for event in entry.events if event.time <= stored_ns}
+        writer = entry.producer, entry.device
+        if times_ns := [event.time for event in entry.events if event.time <= stored_ns]:
+            last_ns[writer] = times_ns[-1]
         report = entry.valid_report(rewinds, stored_ns)
         for gap in report_gaps(report) if report else ():
             if "/meter/" in entry.route.text:
-                since_ns = min(times.values(), default=None) if gap.since_ns is None else gap.since_ns
+                since_ns = last_ns.get(writer) if gap.since_ns is None else gap.since_ns
                 scope = "device" if entry.device else "all"
                 key = joined_key(entry.device, None)
                 gaps[entry.producer, gap.id] = Gap(gap.cause, since_ns, gap.until_ns, scope=scope, key=key)
@@ -126,7 +127,8 @@ class Snapshot(NamedTuple):
         losses = [gap for gap in gaps if gap.cause == "lost" and is_raw]
         is_open = bool(unread) or any(event.provisional for event in events)
         gaps = [gap for gap in gaps if gap not in losses]
-        return StoredRange(events, gaps, losses, (), is_open, writer_gaps=of_writers)
+        revised = {key_text(event) for event in versions if event.replaces}
+        return StoredRange(events, gaps, losses, (), is_open, writer_gaps=of_writers, revised=revised)
 
     async def written_keys(
         self, route: mf.Route[Any], producer: bytes, keys: Collection[str | None]

@@ -32,7 +32,6 @@ from meshfold_native import (
     correction_indices,
     event_gap,
     events_report,
-    has_changed_gaps,
     install_announcer,
     limit_report,
     progress_interval,
@@ -462,10 +461,10 @@ class Task:
             if entry.given in self._inputs:
                 yield stored_ns, entry
 
-    def _take_progress(self, siblings: list[bytes]) -> tuple[list[bytes], list[bytes]]:
+    def _take_progress(self, siblings: list[bytes], *, is_held: bool) -> tuple[list[bytes], list[bytes]]:
         keeps_devices = all(stage.keeps_device for info in self._graph.operators() for stage in info.stages)
         devices = self._store.devices if keeps_devices else None
-        return take_progress(self._graph, self._announcer, siblings, False, devices)
+        return take_progress(self._graph, self._announcer, siblings, False, devices, is_held)
 
     def _drain(self) -> list[OutputBatch]:
         address = self.output.address
@@ -483,7 +482,8 @@ class Task:
         plan, snapshot = self._begun
         self._begun = None
         outcome = asyncio.run(repair(plan, snapshot))
-        assert self._repairs.restore(plan, outcome)
+        if not self._repairs.restore(plan, outcome):
+            return []
         self._repairs.end(plan, outcome)
         return [Report().gap(gap, source).encode() for source, gap in outcome.gaps]
 
@@ -544,12 +544,9 @@ class Task:
         siblings = [producer for producer in self._producers if producer != entry.producer]
         of_repair = self._run_repair()
         events = self._results()
-        # While a result is provisional until its repair, only a changed gap causes a report.
         is_held = self._repairs.waiting_since_ns("awaited") is not None
-        has_news = has_changed_gaps(self._graph, self._announcer) or (
-            not is_held and progress_interval(self._graph, self._announcer) is not None
-        )
-        before, after = self._take_progress(siblings) if has_news else ([], [])
+        has_news = not is_held and progress_interval(self._graph, self._announcer) is not None
+        before, after = self._take_progress(siblings, is_held=is_held) if has_news or is_held else ([], [])
         self._repairs.record_checkpoint(has_report=has_news)
         entries = [entry._replace(report=report) for report in (*of_repair, *before)]
         if published := [e for e in events if self._since_ns is None or e.time >= self._since_ns]:

@@ -24,12 +24,8 @@ MESH_SEEDS = range(1, 31)
 LINK_SEED = 12
 #: By their options: the seeds that must fail, and only because of the bugs among the allowances.
 EXPECTED_FAILURES: dict[tuple[Option, ...], set[int]] = {
-    (): {
-        # Behind unbounded state, a timer has not waited for a reading.
-        *(28, 29, 77_222, 500_275, 820_403, 4_200_484),
-        # A device has lost readings of which no reader knows.
-        *(103, 4_200_347),
-    },
+    # A device has lost readings of which no reader knows.
+    (): {103, 4_200_347},
     ("rewinds",): {4_200_215},
 }
 
@@ -78,12 +74,27 @@ def test_a_repair_leaves_exactly_the_taints_and_gaps_that_still_apply(check) -> 
     check()
 
 
+@pytest.mark.seeds([920_025, 930_040, 930_399, 910_150], new=0)
+def test_a_filled_gap_and_a_state_that_was_given_up_are_repaired(check) -> None:
+    check()
+
+
+@pytest.mark.seeds([930_050, 930_217, 930_222], new=0)
+def test_a_late_row_changes_exactly_the_results_that_it_applies_to(check) -> None:
+    check()
+
+
+@pytest.mark.seeds([930_097, 930_139, 930_101, 930_316], new=0)
+def test_a_timer_waits_for_a_result_that_is_being_repaired_or_its_results_are_tainted(check) -> None:
+    check()
+
+
 @pytest.mark.seeds([7, 9, 10, 18, 24, 27, 51], new=200)
 def test_the_delays_of_hysteresis_agree_with_the_oracle(check) -> None:
     check("alarms")
 
 
-@pytest.mark.seeds([11, 81, 197, 214, 244, 299, 420], new=200)
+@pytest.mark.seeds([11, 81, 148, 197, 214, 244, 299, 420], new=200)
 def test_customers_totals_so_far_and_shifts_agree_with_the_oracle(check) -> None:
     check("billing")
 
