@@ -177,6 +177,28 @@ async def test_new_readers_get_no_provisional_update_of_a_withdrawn_result(
     assert [event.value for event in await books.history(ROLLUPS)] == [4]
 
 
+async def test_a_later_pipeline_follows_an_open_window_whose_input_moves_to_another_key(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    shop = Shop(simulated_mesh)
+    keyed = mf.route("shared/shop/keyed", int, retention="30d")
+
+    def declare(node: mf.Node) -> None:
+        node.pipe(SALES).key_by(lambda cents: "odd" if cents % 2 else "even").into(keyed, name="keyed")
+        sums = node.pipe(keyed).tumbling_window("1m", aggregate=mf.sum_(), update_every="1s")
+        sums.into(MINUTES, name="sums")
+        node.pipe(MINUTES).key_by(lambda _: "tea").into(ROLLUPS, name="all")
+
+    office, till = await simulated_mesh.start(("office", app_of(declare)), "till")
+    moved, _ = await shop.sell(till, (10, 3), (20, 4))
+    await till.replace(SALES, moved.id, 2)
+    await simulated_mesh.advance(10)
+    assert [event.value for event in await office.history(ROLLUPS)] == [6]
+    await shop.sell(till, (70, 2))
+    await simulated_mesh.advance(10)
+    assert await shop.rows(office, ROLLUPS) == {0: 6}
+
+
 async def test_a_new_pipeline_starts_with_the_current_readings(simulated_mesh: SimulatedMesh) -> None:
     shop = Shop(simulated_mesh)
     till = await simulated_mesh.start("till")

@@ -165,7 +165,9 @@ def _with_wrong_clock(output: Output) -> list[Span]:
     plan = output.plan
     late = [*_overtaken(plan), *(Span(own.device, own.event_s, own.event_s) for own in plan.late)]
     spans = [own for own in late if plan.clocks[own.device or ""] in ("wrong date", "ahead")]
-    spans += gaps(plan) if plan.loss == "step clock" else ()
+    # A window that is given up has its result before those of earlier dates.
+    is_shed = plan.loss == "shed" and "wrong date" in plan.clocks.values()
+    spans += gaps(plan) if plan.loss == "step clock" or is_shed else ()
     return affected(plan, output.stages, spans) if output.has(*RUNNING) else []
 
 

@@ -125,10 +125,9 @@ class Snapshot(NamedTuple):
         ]
         gaps = [own[1] for own in found if own not in of_writers]
         losses = [gap for gap in gaps if gap.cause == "lost" and is_raw]
-        is_open = bool(unread) or any(event.provisional for event in events)
         gaps = [gap for gap in gaps if gap not in losses]
         revised = {key_text(event) for event in versions if event.replaces}
-        return StoredRange(events, gaps, losses, (), is_open, writer_gaps=of_writers, revised=revised)
+        return StoredRange(events, gaps, losses, (), bool(unread), writer_gaps=of_writers, revised=revised)
 
     async def written_keys(
         self, route: mf.Route[Any], producer: bytes, keys: Collection[str | None]

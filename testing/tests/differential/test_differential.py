@@ -94,7 +94,7 @@ def test_the_delays_of_hysteresis_agree_with_the_oracle(check) -> None:
     check("alarms")
 
 
-@pytest.mark.seeds([11, 81, 148, 197, 214, 244, 299, 420], new=200)
+@pytest.mark.seeds([11, 81, 148, 197, 214, 244, 299, 420, 940_083, 940_095], new=200)
 def test_customers_totals_so_far_and_shifts_agree_with_the_oracle(check) -> None:
     check("billing")
 

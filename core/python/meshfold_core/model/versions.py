@@ -89,7 +89,7 @@ class WithdrawnResults:
         if not event.provisional or (last := self._last.get(result_key(event))) is None:
             return False
         is_same_run = (event.producer, event.incarnation) == (last.producer, last.incarnation)
-        return not (is_same_run and event.seq > last.seq)
+        return event.seq <= last.seq if is_same_run else event.ingest_time <= last.version
 
 
 class CurrentVersions:

@@ -401,6 +401,9 @@ impl Watermarks {
                 self.invalidate_gap(writer, known.as_ref(), gap, out);
             }
             self.pass_gap(writer, gap, out);
+            if self.has_own_keys && gap.is_filled && gap.scope == Scope::Writer {
+                self.fill_for_left_keys(writer, gap, out);
+            }
         }
     }
 

@@ -132,6 +132,18 @@ impl Watermarks {
         }
     }
 
+    /// Fill the parts of a writer's gap that `leave` has kept for keys.
+    pub(super) fn fill_for_left_keys(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {
+        let part_of = |(_, known): (_, &Gap)| match &known.scope {
+            Scope::Key(key) => Some(gap.of_key(key)).filter(|part| part.id == known.id),
+            _ => None,
+        };
+        let parts: Vec<_> = self.gaps.of(writer..=writer).filter_map(part_of).collect();
+        for part in parts {
+            self.set_gap(writer, &part, out);
+        }
+    }
+
     /// Let the gaps of a writer apply to a key that a repair has given one of its origins, which has ended.
     pub(super) fn add_former_writer(&mut self, key: &Key, writer: WriterId, out: &mut Out) {
         if self.stage != 0 && !self.gaps_of_writer(writer).is_empty() {

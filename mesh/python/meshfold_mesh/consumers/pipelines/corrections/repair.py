@@ -68,8 +68,8 @@ class StoredRange(NamedTuple):
     #: the events that the task may have had, and that are lost or unreadable now, or have expired
     losses: Sequence[Gap] = ()
     expired: Sequence[Gap] = ()
-    #: whether the task will still read something of the range, or something in it is provisional
-    is_open: bool = False
+    #: whether the task will still read something of the range
+    has_unread: bool = False
     #: Of an output: where the task has reported that it may have omitted results, because of a tainted value,
     #: and for which source.
     omissions: Sequence[tuple[int, Gap]] = ()
@@ -157,6 +157,8 @@ class RepairOutcome:
     #: the results that stay wrong or missing, because they are of an earlier version, or input is gone
     kept: list[Change] = field(default_factory=list[Change])
     unknown: list[Change] = field(default_factory=list[Change])
+    #: the results for which only a later repair can tell what to do
+    again: list[Range] = field(default_factory=list[Range])
     #: whether some of that input or of the results may be stored again
     may_return: bool = False
     #: by full key: the time of the first result that is not final yet
@@ -191,7 +193,9 @@ class _Inputs:
         self._first_ns = plan.reach.first_input_ns(first_ns)
         self._reach = plan.reach
         self.events = 0
-        self.has_losses = self.is_open = False
+        self.has_losses = self.has_unread = False
+        #: the ids of the provisional events
+        self.provisional: set[str] = set()
         #: the routes of which it has met expired events
         self.expired: set[Route[Any]] = set()
         #: those whose `StoredRange.writer_gaps` it has met, and those whose gaps it leaves out
@@ -207,7 +211,8 @@ class _Inputs:
             gap for gap in stored.expired if is_table or Range.of_gap(gap).until_ns >= self._first_ns
         ]:
             self.expired.add(route)
-        self.is_open |= stored.is_open
+        self.has_unread |= stored.has_unread
+        self.provisional.update(event.id for event in stored.events if event.provisional)
         lacking = (_gap_of("retired", own) for own in self._lacking if own.overlaps(selected))
         # An expired version of a table matters only if there is no later one.
         missing = () if is_table else (*expired, *lacking)
@@ -481,6 +486,22 @@ def _lacks(plan: RepairPlan, recomputed: Recomputed, inputs: _Inputs) -> tuple[b
     return inputs.has_losses or bool(inputs.expired - tables), lacks_rows
 
 
+def _without_open(
+    plan: RepairPlan, outcome: RepairOutcome, changes: Iterable[Change], inputs: _Inputs
+) -> Iterator[Change]:
+    """Keep the provisional results of provisional input, whose final update the live graph will get."""
+    for change in changes:
+        event = change.event
+        if not (change.kind == "withdrawal" and event.provisional and plan.final.others_ns == LAST_NS):
+            yield change
+        elif not inputs.provisional.isdisjoint(event.parents):
+            continue
+        elif inputs.has_unread:
+            outcome.again.append(Range(Keys("key", key_text(event)), event.time, event.time))
+        else:
+            yield change
+
+
 def _decide(
     plan: RepairPlan,
     outcome: RepairOutcome,
@@ -494,13 +515,10 @@ def _decide(
     may_have_expired = _selector([Range.of_gap(gap) for gap in stored.expired])
     may_be_lost = _selector([Range.of_gap(gap) for gap in stored.losses])
     is_doubtful = _selector(plan.doubtful)
-    for change in changes:
+    for change in _without_open(plan, outcome, changes, inputs):
         event = change.event
         before = change.stored
         is_first = before is not None and before.provisional
-        if change.kind == "withdrawal" and is_first and inputs.is_open and plan.final.others_ns == LAST_NS:
-            # It stands for a provisional input, whose final update the live graph will get.
-            continue
         if before is None and may_have_expired(event):
             continue
         if before is None:

@@ -594,7 +594,8 @@ class Repairs:
         now_ns = self._now_ns()
         restored = self._restored
         end_ns = plan.results.until_ns
-        self._follow_withdrawals(plan, outcome)
+        for cause in (*outcome.again, *_withdrawn_meters(plan, outcome)):
+            self._add_cause(plan.output.address, cause, b"", "stage")
         for own in self._finish():
             if restored is not None and not outcome.may_return:
                 own.right = max(own.right, restored.right)
@@ -615,15 +616,6 @@ class Repairs:
                 waits = replace(own, results=rest, state="open", attempts=0)
                 self._add_open(waits, outcome, now_ns)
 
-    def _follow_withdrawals(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
-        """Invalidate the next result of a meter behind `key_by`, which may have no item in the range."""
-        reach = plan.reach
-        regroups = reach.keeps_keys and not reach.has_input_keys
-        if regroups and plan.results.keys.scope != "key" and any(step.has_meters for step in reach.steps):
-            for event in (own.event for own in outcome.changes if own.kind == "withdrawal"):
-                cause = Range(Keys("key", key_text(event)), event.time, event.time)
-                self._add_cause(plan.output.address, cause, b"", "stage")
-
     def _add_open(self, waits: Invalid, outcome: RepairOutcome, now_ns: int) -> None:
         """Add a range, and its keys that have a result which the live graph may never publish."""
         results = waits.results
@@ -635,6 +627,15 @@ class Repairs:
                 if (time_ns := outcome.open_ns.get(key)) is not None and results.has(key, time_ns):
                     own = Range(Keys("key", key), time_ns, results.until_ns)
                     self.invalid.add(replace(waits, results=own, final_ns=time_ns), now_ns)
+
+
+def _withdrawn_meters(plan: RepairPlan, outcome: RepairOutcome) -> list[Range]:
+    """Return the withdrawn results of meters behind `key_by`. A repair of all keys had no item of theirs."""
+    reach = plan.reach
+    regroups = reach.keeps_keys and not reach.has_input_keys and plan.results.keys.scope != "key"
+    changes = outcome.changes if regroups and any(step.has_meters for step in reach.steps) else ()
+    withdrawn = (own.event for own in changes if own.kind == "withdrawal")
+    return [Range(Keys("key", key_text(event)), event.time, event.time) for event in withdrawn]
 
 
 def _unsettled(invalid: Invalid, end_ns: int, outcome: RepairOutcome) -> list[Keys]:

@@ -27,7 +27,7 @@ from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.history.writers import oldest_stored_after, written_keys
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.protocol.supersessions import STATE_ID_BYTES
-from meshfold_native import Gap, split_key
+from meshfold_native import Gap, clear_recomputed, split_key
 
 __all__ = ("CheckpointStore",)
 
@@ -167,10 +167,10 @@ class CheckpointStore:
         start_ns = 0 if route in state.spec.table_inputs else self._start_ns
         skipped: list[Event[Any]] = []
         versions: list[Event[Any]] = []
-        is_open = False
+        has_unread = False
 
         def select(batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
-            nonlocal is_open
+            nonlocal has_unread
             if batch.stored_ns < start_ns:
                 skipped.extend(events)
                 return []
@@ -178,12 +178,14 @@ class CheckpointStore:
                 # A revision does not enter the live graph, and invalidates its range when it is read.
                 count = len(events)
                 events = [event for event in events if event.seq not in unread or event.is_revision]
-                is_open |= len(events) < count
+                has_unread |= len(events) < count
             versions.extend(events)
             return events
 
         stored = await self._read(route, selected, select)
         events = await self._of_partition(in_first_order(stored.events, versions))
+        # The taint would stay in a running state.
+        events = clear_recomputed(events) or events
         if times_ns := state.commands.gaps.dropped_times():
             self.dropped += (event for event in events if event.time in times_ns)
         failed = {letter.id for letter in state.dead.find([own.id for own in events])} if state.dead else ()
@@ -196,7 +198,7 @@ class CheckpointStore:
             [*stored.gaps, *gaps],
             stored.losses,
             [*stored.expired, *(_gap("lost", None, ns, *parts) for parts, ns in last_skipped.items())],
-            is_open or any(event.provisional for event in events),
+            has_unread,
             writer_gaps=stored.writer_gaps,
             revised={key_text(event) for event in versions if event.replaces},
         )
