@@ -105,6 +105,8 @@ class Reach:
         self.outcome: Final[Outcome] = (
             "closed" if steps.is_closed else "marked" if steps.is_unbounded else "recomputed"
         )
+        #: whether a result may depend on several events, so that a missing one taints it
+        self.combines: Final = not all(_is_immediate(step) and not step.tables for step in self.steps)
         #: whether a window publishes its result so far
         self.has_updates: Final = steps.has_updates
         #: the stages whose running state a repair restores. Each is behind those whose results it gets
@@ -309,13 +311,14 @@ def _unsorted_inputs(source: Source) -> Iterator[Route[Any]]:
             yield from _unsorted_inputs(own)
 
 
+def _is_immediate(step: Step) -> bool:
+    return step.stage.order == "kept" and not step.has_memory and step.stage.affects(0, 0) == (0, 0)
+
+
 def _emits_states(source: Source) -> bool:
     if not isinstance(source, Step) or source.stage.running:
         return isinstance(source, Step)
-    is_instant = (
-        source.stage.order == "kept" and not source.has_memory and source.stage.affects(0, 0) == (0, 0)
-    )
-    return is_instant and any(_emits_states(own) for _, own in source.streams())
+    return _is_immediate(source) and any(_emits_states(own) for _, own in source.streams())
 
 
 def _is_behind_state(step: Step) -> bool:

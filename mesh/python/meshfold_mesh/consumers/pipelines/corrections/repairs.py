@@ -469,7 +469,7 @@ class Repairs:
                 is_marking,
                 [
                     own
-                    for missing, producer in (() if reach.running else doubtful)
+                    for missing, producer in (doubtful if reach.combines and not reach.running else ())
                     for input_route in self._wiring.inputs
                     for own in affected_by_missing(reach, input_route, missing, producer)
                 ],
