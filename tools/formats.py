@@ -45,8 +45,12 @@ STOPPED_RECORDS: Final = (
     ),
     "record link.packet",
 )
-#: Records of that level that no later release reads.
-OBSOLETE_RECORDS: Final = ("record control.signer",)
+#: Records of earlier levels that this release does not read.
+OBSOLETE_RECORDS: Final = (
+    "record control.signer",
+    "record pipeline.kept_results",
+    "record pipeline.rewind_backlog",
+)
 _LAYOUT: Final = re.compile(r'"([<>](?:(?:\d*|\{[^}"]*\})[xcbBhHiIlLqQdfs?])+)"')
 _TABLE: Final = re.compile(r"CREATE TABLE (?:IF NOT EXISTS )?([^;]*)")
 _RUST_VERSION: Final = re.compile(r"const (\w*(?:VERSION|MAGIC)\w*): [^=]+= ([^;]+);")
@@ -195,7 +199,9 @@ def differences(
         for title in sorted(recorded | actual):
             # The source code shows only the newest layouts. The files of releases test the earlier ones.
             is_compared = level == newest or title.startswith("record ")
-            if level == STOPPED_LEVEL and title.startswith(STOPPED_RECORDS + OBSOLETE_RECORDS):
+            if title.startswith(OBSOLETE_RECORDS) or (
+                level == STOPPED_LEVEL and title.startswith(STOPPED_RECORDS)
+            ):
                 continue
             if is_compared and recorded.get(title) != actual.get(title):
                 yield f"{title} differs from format level {level}: {fix}"

@@ -15,12 +15,11 @@ import pytest
 from connectors.tests.support.direct import declared, events_of, opened
 from mesh.tests.support.forked_command import run_forked
 from mesh.tests.support.versions import replace, withdraw
-from meshfold.connectors import Parquet, Setup, Sink
+from meshfold.connectors import Parquet, Sink
 from meshfold.connectors.conformance import SinkConformance
 from meshfold.core import Graph, route
 from meshfold.core.errors import Rejected
 from meshfold_connectors.conformance.harness import NUMBERS, RESULTS, Harness, until
-from meshfold_core.model.ids import event_id_pattern
 
 pytestmark = pytest.mark.slow
 
@@ -190,17 +189,3 @@ async def test_the_correction_of_a_file_that_is_gone_waits_as_a_dead_letter(
         await asyncio.to_thread(run_forked, ["consumer", "redrive", "tested"])
         await until(partial(has, 2))
         await until(lambda: sink.counters["dead_letters"] == 0)
-
-
-async def test_the_results_that_a_rewind_has_superseded_are_deleted(tmp_path: Path) -> None:
-    graph, other = Graph(), Graph()
-    events = [graph.publish(NUMBERS, float(number), time=number * 10**9) for number in (1, 2, 3)]
-    pattern = event_id_pattern(graph.producer + graph.incarnation[:4], NUMBERS.tag)
-    sink = Parquet(tmp_path)
-    await sink.open(setup := Setup("tested", "tested", NUMBERS))
-    await sink.write([*events[:2], other.publish(NUMBERS, 9.0, time=2 * 10**9)], b"")
-    await sink.write(events[2:], b"")
-    assert await sink.delete(pattern, -(2**63), "elsewhere") is None and values_in(tmp_path) == [1, 2, 3, 9]
-    max(tmp_path.glob("*.parquet")).unlink()
-    assert await sink.delete(pattern, 2 * 10**9, None) is None and values_in(tmp_path) == [1, 9]
-    assert "may have outdated rows: 1" in setup.problems.lines()[0]

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import groupby
 from pathlib import Path
 
 import asyncpg
@@ -23,7 +22,6 @@ from meshfold.connectors import Postgres, Setup, Sink, Tls
 from meshfold.connectors.conformance import SinkConformance
 from meshfold.core import Graph, route, sum_
 from meshfold.core.errors import ConfigError, Rejected
-from meshfold_connectors import postgres
 from meshfold_connectors.conformance.harness import RESULTS, Harness, until
 from meshfold_core.model.registry import Action, Taint
 from meshfold_ops.lookup.consumers import find_consumer, listed_tasks, submit_command
@@ -228,11 +226,8 @@ async def test_a_delete_reaches_only_the_rows_of_its_device(peer: Table) -> None
     assert await peer.received() == [3]
 
 
-async def test_a_rewind_upstream_leaves_only_the_corrected_rows(
-    peer: Table, bench: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_rewind_upstream_leaves_only_the_corrected_rows(peer: Table, bench: Harness) -> None:
     """The fixed code changes one sum, and removes the one that was written last."""
-    monkeypatch.setattr(postgres, "DELETE_ROWS", 1)
     hub = bench.hub
     readings, minutes = (
         route(f"{hub.name}/fuel/{name}", float, retention="1d") for name in ("raw", "minutes")
@@ -277,91 +272,48 @@ async def test_a_rewind_upstream_leaves_only_the_corrected_rows(
         await until(partial(has, 0.25, 0.5, 1.0, 8.0))
 
 
-#: Records the values that each transaction commits. A row with the value 70 waits for the lock 1.
+#: Records the values that each transaction commits.
 AUDIT = """
     CREATE TABLE versions (id bigint PRIMARY KEY, numbers float8[]);
     CREATE FUNCTION audit() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql AS $$ BEGIN
-        INSERT INTO versions VALUES (txid_current(), ARRAY(SELECT value FROM numbers ORDER BY value))
+        INSERT INTO versions VALUES (txid_current(), ARRAY(SELECT value FROM numbers ORDER BY time))
             ON CONFLICT (id) DO UPDATE SET numbers = excluded.numbers;
         RETURN NULL;
     END $$;
-    CREATE TRIGGER audit AFTER INSERT OR DELETE ON numbers FOR EACH STATEMENT EXECUTE FUNCTION audit();
-    CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-        PERFORM pg_advisory_xact_lock(1);
-        RETURN NULL;
-    END $$;
-    CREATE TRIGGER pause AFTER INSERT ON numbers FOR EACH ROW WHEN (new.value = 70) EXECUTE FUNCTION pause();
-    ALTER TABLE numbers ADD CHECK (value <> 50), ADD UNIQUE (time, key);
-    INSERT INTO numbers (time, event_id, value) VALUES ('2020-01-01 00:30Z', 'of another writer', 0.5);
-    CREATE USER writer;
-    REVOKE TEMPORARY ON DATABASE postgres FROM PUBLIC;
-    GRANT SELECT, INSERT, UPDATE, DELETE ON numbers, meshfold_offsets TO writer
+    CREATE TRIGGER audit AFTER INSERT OR UPDATE OR DELETE ON numbers
+        FOR EACH STATEMENT EXECUTE FUNCTION audit()
 """
 
 
-async def test_no_query_sees_both_versions_of_a_rewind_or_neither(
-    peer: Table, bench: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The edit changes the width and the keys. The table rejects one new row, and crashes at another."""
-    monkeypatch.setattr(postgres, "DELETE_ROWS", 2)
+async def test_no_query_sees_both_versions_of_a_rewound_row_or_neither(peer: Table, bench: Harness) -> None:
     hub = bench.hub
     readings = route(f"{hub.name}/fuel/raw", float, retention="1d")
-    before, after = [0.5, 1.0, 2.0, 3.0, 4.0, 5.0], [0.5, 10.0, 20.0, 70.0]
+    factor = 1
 
-    async def has(values: list[float]) -> bool:
-        return await peer.received() == values
-
-    async def is_paused() -> bool:
-        assert await peer.received() == before
-        return bool(await peer.query("SELECT FROM pg_locks WHERE objid = 1 AND NOT granted"))
+    async def has(*values: float) -> bool:
+        return await peer.received() == list(values)
 
     async def is_listed() -> bool:
         return len(await listed_tasks(hub)) == 2
 
     await peer.start()
-    sums = hub.pipe(readings).tumbling_window("1m", aggregate=sum_()).into(RESULTS, name="sums")
-    for minute, value in ((0, 1.0), (1, 2.0), (60, 3.0), (90, 4.0), (120, 5.0), (180, 0.0)):
+    scaled = hub.pipe(readings).map(lambda litres: factor * litres)
+    scaled.tumbling_window("1m", aggregate=sum_()).into(RESULTS, name="sums")
+    for minute, value in enumerate((1.0, 2.0, 3.0, 0.0)):
         await hub.publish(readings, value, time=datetime(2020, 1, 1, tzinfo=UTC) + timedelta(minutes=minute))
-    async with bench.gateway(peer.connector()()):
-        await until(partial(has, before[1:]))
-    owner = await asyncpg.connect(peer.url, ssl=False)
-    await owner.execute(f"{AUDIT}; SELECT pg_advisory_lock(1)")
-
-    await sums.close()
-    keyed = hub.pipe(readings).map(lambda litres: 10 * litres).key_by(lambda litres: str(litres > 10))
-    keyed.tumbling_window("1h", aggregate=sum_()).into(RESULTS, name="sums")
     bench.mesh.grant("operator", Capability(Action.KEY_ADMIN | Action.META_READ, ">"))
-    async with bench.gateway(Postgres(peer.url.replace("plant@", "writer@"), table="numbers")) as (node, _):
+    async with bench.gateway(peer.connector()()):
+        await until(partial(has, 1, 2, 3))
         await until(is_listed)
+        owner = await asyncpg.connect(peer.url, ssl=False)
+        await owner.execute(AUDIT)
+        await owner.close()
+        factor = 10
         async with bench.mesh.node("operator") as operator:
             await submit_command(operator, await find_consumer(operator, "sums"), "seek_backward", None)
-        await until(is_paused)
-        peer.kill()
-        owner.terminate()
-        await peer.start()
-        await until(partial(has, after))
-        await bench.until_problem(node, "has dead letters: 1")
-    versions = [numbers for (numbers,) in await peer.query("SELECT numbers FROM versions ORDER BY id")]
-    assert [numbers for numbers, _ in groupby(versions)] == [before, after]
-
-
-async def test_a_new_column_blocks_no_reader_until_the_end_of_a_rewind(peer: Table) -> None:
-    partial_result = Graph().publish(RESULTS, 2.0, taints=[Taint.STATE_PARTIAL])
-    await peer.start()
-    async with opened(sink := Postgres(peer.url, table="numbers"), RESULTS):
-        await sink.write(events_of(RESULTS, 1.0), b"1")
-        await sink.begin()
-        await sink.delete("", 0, None)
-        with pytest.raises(ConnectionResetError, match="changed the columns"):
-            await sink.write([partial_result], b"2")
-    async with opened(sink, RESULTS) as offset:
-        assert offset == b"1"
-        await sink.begin()
-        await sink.delete("", 0, None)
-        await sink.write([partial_result], b"2")
-        assert await peer.received() == [1]
-        await sink.commit()
-    assert await peer.query("SELECT value, state_partial FROM numbers") == [(2, True)]
+        await until(partial(has, 10, 20, 30))
+    versions = [numbers for (numbers,) in await peer.query("SELECT numbers FROM versions")]
+    assert {len(numbers) for numbers in versions} == {3}
 
 
 @dataclass

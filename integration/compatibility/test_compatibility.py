@@ -213,9 +213,8 @@ def test_no_field_of_a_message_is_refused_or_lost(release: Path) -> None:
     assert {kind.split()[0] for kind in bodies} == {"record", "raft"}
     for kind, group in bodies.items():
         # The plant does not continue unless its head is read.
-        if needs_stop(release) and kind.startswith(
-            (*STOPPED_RECORDS, *OBSOLETE_RECORDS, "record control.stream_head")
-        ):
+        is_stopped = needs_stop(release) and kind.startswith((*STOPPED_RECORDS, "record control.stream_head"))
+        if is_stopped or kind.startswith(OBSOLETE_RECORDS):
             continue
         for body in group:
             old, new = understood(kind, body)

@@ -67,7 +67,6 @@ class Influx:
     needs the permissions to read and write. If the server refuses that, the point gets the boolean field
     `withdrawn`. It then counts as `stale`, and `meshfold status` warns.
 
-    The results of a rewind overwrite the points with the same tags and time. Other earlier points remain.
 
     InfluxDB cannot change the type of a field. If the route's `int` has become a `float`, the values go to
     the field `NAME_float` for as long as the server stores `NAME` as an integer, and `meshfold status` warns.

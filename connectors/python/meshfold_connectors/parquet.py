@@ -47,8 +47,6 @@ __all__ = ("Parquet",)
 
 _OFFSET_BYTES_MAX: Final = 64 << 20
 _FOLDER_ACCESS: Final = 0o750
-#: The files that one call of `delete` rewrites.
-DELETE_FILES: Final = 32
 
 #: The device and the id of a row.
 type _RowKey = tuple[str | None, str]
@@ -71,8 +69,8 @@ class Parquet:
     Spark rejects nanoseconds. Only the node's user and group can read it. By default, a batch ends after
     65,536 events or five minutes.
 
-    The folder has each event once, in its current version. For a correction or a rewind, the sink replaces
-    the affected file atomically, and a row keeps the `id` of its first version.
+    The folder has each event once, in its current version. For a correction, the sink replaces the
+    affected file atomically, and a row keeps the `id` of its first version.
 
     You can move or delete finished files. A correction of their rows then becomes a dead letter. Leave the
     hidden files in place, because they store the sink's offset.
@@ -146,11 +144,6 @@ class Parquet:
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         await self._change(partial(self._write, last_versions(events), offset))
-
-    async def delete(self, id_pattern: str, since_ns: int, device: str | None) -> int | None:
-        """See `DeletesEvents.delete`."""
-        is_done = await self._change(partial(self._delete, id_pattern, since_ns // 1000, device))
-        return None if is_done else since_ns
 
     async def _change[T](self, change: Callable[[Folder], T]) -> T:
         def run() -> T:
@@ -261,27 +254,6 @@ class Parquet:
         table = joined(kept, new) if len(new) else None
         self._files.rewrite(folder, name, kept if table is None else table)
         return rows if table is None else others
-
-    def _delete(self, id_pattern: str, since_us: int, device: str | None, folder: Folder) -> bool:
-        """Return whether all files are done."""
-        rewritten = 0
-        for name in self._files.since(folder, since_us):
-            if (table := self._files.read(folder, name, 0, 1, -1)) is None:
-                self._outdated |= {name}
-                continue
-            times_us = in_microseconds(table)[0].cast("int64")
-            table = table.filter(compute("greater_equal", times_us, since_us))
-            table = table.filter(compute("match_substring_regex", table[2], id_pattern))
-            keys = {
-                (own, event_id)
-                for own, event_id in zip(table[1].to_pylist(), table[2].to_pylist(), strict=True)
-                if device is None or f"{own}/".startswith(f"{device}/")
-            }
-            if keys:
-                self._replace(folder, name, keys, self._rows_of([]))
-                if (rewritten := rewritten + 1) == DELETE_FILES:
-                    return False
-        return True
 
     async def close(self) -> None:
         """Do nothing: no file stays open."""

@@ -47,8 +47,6 @@ _TRANSIENT_ERRORS: Final = ("08", "40", "57")
 _VALUE_ERRORS: Final = ("23505", "22P05")
 #: The number of rows of a failed batch that are tried individually. Each retry takes another sample.
 TRIAL_ROWS: Final = 32
-#: The rows that one statement examines for superseded results.
-DELETE_ROWS: Final = 50_000
 #: The server ends a transaction of a sink that has stopped responding, because it holds a lock.
 IDLE_TIMEOUT: Final = "15s"
 _BOUNDS_PROBLEM: Final = "window columns"
@@ -74,9 +72,8 @@ class Postgres:
 
     With the first result of a window, the sink adds the columns `result_id` and `provisional`. Each result
     has one row: an update replaces the provisional row atomically, and a correction the final one.
-    When a rewind has ended, the sink deletes the superseded rows and inserts the recomputed ones in one
-    transaction. With the first event that is tainted `STATE_PARTIAL` or `STATE_EARLY`, it adds the boolean
-    column `state_partial` or `state_early`.
+    With the first event that is tainted `STATE_PARTIAL` or `STATE_EARLY`, it adds the boolean column
+    `state_partial` or `state_early`.
 
     The first result of a window also adds the columns `window_start` and `window_end`. If the sink cannot add
     them, it writes the rows without them, and `meshfold status` shows a warning with the statement to run. It
@@ -130,8 +127,6 @@ class Postgres:
         self.provisional = provisional
         self._connection: Any = None
         #: the transaction that `begin` has opened, and the rows that it has deleted
-        self._transaction: Any = None
-        self._deleted_rows = 0
         #: whether the table has accepted a trial row since the last write
         self._has_passed_trial = False
         #: the time and the id of the row that was written last
@@ -198,16 +193,7 @@ class Postgres:
         return update if names and await self._trial_insert("[]", update) is None else "NOTHING"
 
     async def _migrate(self, columns: dict[str, str], rows: Sequence[dict[str, Any]] = ()) -> bool:
-        """See `Table.migrate`. Its locks would block all readers until the end of an open transaction."""
-        if self._transaction is None:
-            return await self._definition.migrate(self._connection, columns, self._row_key, rows)
-        async with self._rolled_back():
-            if not await self._definition.migrate(self._connection, columns, self._row_key, rows):
-                return False
-        await self._transaction.rollback()
-        with contextlib.suppress(ConfigError):
-            await self._definition.migrate(self._connection, columns, self._row_key, rows)
-        raise ConnectionResetError(f"the recomputed results have changed the columns of {self._table}")
+        return await self._definition.migrate(self._connection, columns, self._row_key, rows)
 
     @contextlib.asynccontextmanager
     async def _rolled_back(self) -> AsyncGenerator[None]:
@@ -349,9 +335,7 @@ class Postgres:
             if has_results or correction_indices(list(events)):
                 self._last_row = await self._replace_rows(last_updates(events), planned)
             else:
-                # A savepoint lets an open transaction outlast a rejected row.
-                async with self._connection.transaction() if self._transaction else contextlib.nullcontext():
-                    self._last_row = await self._write_rows(events, planned, self._last_row)
+                self._last_row = await self._write_rows(events, planned, self._last_row)
         except asyncpg.PostgresError as error:
             state = str(getattr(error, "sqlstate", ""))
             if state.startswith(_TRANSIENT_ERRORS):
@@ -366,71 +350,12 @@ class Postgres:
         self._offset.written(planned)
         self._has_passed_trial = False
 
-    async def begin(self) -> None:
-        """See `ReplacesEvents.begin`."""
-        self._transaction = self._connection.transaction(isolation="read_committed")
-        self._deleted_rows = 0
-        await self._transaction.start()
-        # At the commit, an error could not be traced to its row.
-        await self._connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
-        await self._lock()
-
-    async def has_deleted(self) -> bool:
-        """See `ReplacesEvents.has_deleted`."""
-        await self._connection.execute("SELECT 1")
-        return self._deleted_rows > 0
-
-    async def commit(self) -> None:
-        """See `ReplacesEvents.commit`."""
-        await self._transaction.commit()
-        self._transaction = None
-
     async def _lock(self) -> None:
         """Exclude a node that has lost its lease until the transaction ends, but no sink of another route."""
         await self._connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}'")
         await self._connection.execute(
             "SELECT pg_advisory_xact_lock(hashtext($1), hashtext($2))", self._table, self._owner[2]
         )
-
-    async def delete(self, id_pattern: str, since_ns: int, device: str | None) -> int | None:
-        """See `DeletesEvents.delete`."""
-        connection = self._connection
-        time = quoted(self._layout.time)
-        since = _time_of(since_ns)
-        try:
-            async with connection.transaction():
-                until: datetime | None = await connection.fetchval(
-                    f"SELECT {time} FROM {self._table} WHERE {time} >= $1"
-                    f" ORDER BY {time} OFFSET {DELETE_ROWS} LIMIT 1",
-                    since,
-                )
-                status: str = await connection.execute(
-                    f"DELETE FROM {self._table} WHERE {time} BETWEEN $1 AND $2 AND {quoted(self._id)} ~ $3"
-                    f" AND ($4::text IS NULL OR strpos({quoted(self._layout.device)} || '/', $4 || '/') = 1)",
-                    since,
-                    until or datetime.max.replace(tzinfo=UTC),
-                    id_pattern,
-                    device,
-                )
-                last_row = await self._replace_last_row()
-        except asyncpg.InsufficientPrivilegeError as error:
-            raise self._table_error(error) from None
-        self._last_row = last_row
-        self._deleted_rows += int(status.removeprefix("DELETE "))
-        return None if until is None else ((until - _EPOCH) // timedelta(microseconds=1) + 1) * 1000
-
-    async def _replace_last_row(self) -> _RowKey | None:
-        """If the row that was written last is gone, let the newest row show whether the table is intact."""
-        if self._last_row is None or await self._has_last_row():
-            return self._last_row
-        newest = await self._newest_row()
-        await self._connection.execute(
-            f"UPDATE {self._offsets} SET last_time = $4, last_id = $5"
-            " WHERE (into_table, sink, route) = ($1, $2, $3)",
-            *self._owner,
-            *newest or (None, None),
-        )
-        return newest
 
     async def _newest_row(self) -> _RowKey | None:
         order = f"{quoted(self._layout.time)} DESC, {quoted(self._id)} DESC"
@@ -566,7 +491,6 @@ class Postgres:
         if self._connection is not None:
             self._connection.terminate()
         self._connection = None
-        self._transaction = None
 
 
 @functools.lru_cache(256)

@@ -157,9 +157,9 @@ async def test_unread_input_repeats_no_results_without_need(simulated_mesh: Simu
         await mesh.command("consumer rewind hourly --yes")
     await mesh.start(("centre", depot.centre))
     await mesh.advance(20)
-    once = [(50, False), (50, True), (51, False)]
+    once = [(50, False), (51, False)]
     if case == "deploy":
-        assert seen == [(50, False), (51, False)]
+        assert seen == once
         await follow_status(mesh)
         assert await final_values(depot.node) == [1, 50, 51]
     else:
@@ -232,5 +232,5 @@ async def test_a_rewind_stops_instead_of_tainting_the_windows_that_wait_for_a_wr
         state_bytes *= 8
         await mesh.restart("centre")
         await mesh.advance(30)
-    assert await final_values(depot) == [7] * (remedy != "seek") + [1] * count
+    assert await final_values(depot) == [7] + [1] * count
     assert "rewind has stopped" not in await findings(mesh)

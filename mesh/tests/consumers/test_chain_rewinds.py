@@ -1,26 +1,19 @@
-"""A rewind supersedes its earlier results, and one command corrects the consumers downstream."""
+"""A rewind publishes what differs, and the consumers downstream follow its corrections."""
 
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import msgspec
 import pytest
 
 import meshfold as mf
 from meshfold.core import Taint
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.protocol.consumers import (
-    CONSUMER_COMMAND,
-    CONSUMER_LIST,
-    CONSUMER_REGISTER,
-    TASK_PROGRESS,
-    ConsumerName,
-    ListTasks,
-    RegisterTask,
-    SubmitCommand,
-)
+from meshfold_mesh.consumers.pipelines import task_outputs
+from meshfold_mesh.consumers.pipelines.corrections import replayed_results
+from meshfold_mesh.protocol.producer_groups import DURABLE_JOIN_CORRECTORS, JoinCorrectors
+from meshfold_mesh.voter.policy import policy_store
 
 FUEL = mf.route("{truck}/meter/fuel", int, retention="30d")
 MINUTES = mf.route("fleet/fuel/minutes", int, retention="60d")
@@ -29,7 +22,7 @@ TOTALS = mf.route("fleet/fuel/totals", int, retention="60d")
 RULES = """
 [roles.first]
 reads = ["*/meter/fuel"]
-publishes = ["fleet/fuel/minutes"]
+publishes = ["fleet/fuel/minutes", "fleet/fuel/alarms"]
 runs = ["minutes"]
 [roles.later]
 publishes = ["fleet/fuel/*"]
@@ -92,7 +85,7 @@ class Chain:
 
         self.truck, self.panel, *_ = await self.mesh.start(
             "truck",
-            ("panel", app(lambda node: node.on(TOTALS, name="display")(handle))),
+            ("panel", app(lambda node: node.on(TOTALS, name="display", corrections=False)(handle))),
             ("w1", self.minutes(**options)),
             ("w2", app(hours)),
             ("w3", app(totals)),
@@ -110,10 +103,10 @@ class Chain:
         assert not history.gaps
         return [event.value for event in sorted(history, key=lambda e: e.time) if not event.provisional]
 
-    async def rewind(self, to: str = "first", *, ends: bool = True) -> str:
+    async def rewind(self, to: str = "first", options: str = "") -> str:
         self.limit = 100
-        result = await self.mesh.command(f"consumer rewind minutes --since {to} --yes")
-        await (self.settle() if ends else self.mesh.advance(8))
+        result = await self.mesh.command(f"consumer rewind minutes --since {to} {options} --yes")
+        await self.settle()
         return result.out
 
     async def settle(self) -> None:
@@ -121,6 +114,7 @@ class Chain:
             await self.mesh.advance(2)
             rows = (await self.mesh.command("consumer ls --json")).json["consumers"]
             if not any(row["pending"] or row["rewinding"] for row in rows):
+                await self.mesh.advance(10)
                 return
         pytest.fail("the rewinds have not ended")
 
@@ -137,12 +131,10 @@ async def test_one_command_corrects_the_chain(simulated_mesh: SimulatedMesh, opt
     assert await chain.values(TOTALS) == [7, 13, 16]
     before = await chain.panel.history(MINUTES)
 
-    preview = (await mesh.command("consumer rewind minutes", check=False)).err
-    assert (
-        preview.index("hours")
-        < preview.index("totals")
-        < preview.index("display on panel cannot be corrected")
-    )
+    chain.limit = 100
+    preview = await mesh.command("consumer rewind minutes", check=False)
+    assert [line.split()[4:] for line in preview.out.splitlines()[1:]] == [["5", "9"]] * 2
+    assert "confirm it with --yes" in preview.err
     assert not any(row["pending"] for row in (await mesh.command("consumer ls --json")).json["consumers"])
 
     # The second hour begins before this time, so it has earlier and recomputed minutes.
@@ -152,19 +144,15 @@ async def test_one_command_corrects_the_chain(simulated_mesh: SimulatedMesh, opt
     await chain.rewind()
     await chain.fill((181, 4), (240, 0))
     assert await chain.values(TOTALS) == [11, 21, 24, 28]
-    # No total has counted a result twice, and the new one is not tainted.
-    assert chain.handled == [
-        *((total, False) for total in (7, 13, 16)),
-        *((total, True) for total in (17, 20, 11, 21, 24)),
-        (28, False),
-    ]
+    # The handler gets no past total, but the present one whenever that changes.
+    assert chain.handled == [(7, False), (13, False), (16, False), (20, True), (24, True), (28, False)]
+    unchanged = {event.id for event in before if event.value != 5}
+    assert unchanged <= {event.id for event in await chain.panel.history(MINUTES)}
     assert not (await mesh.status()).problems
 
     replayed = chain.panel.stream(HOURS, since="first")
-    assert [(await anext(replayed)).value for _ in range(4)] == [11, 10, 3, 4]
-    doubled = chain.panel.pipe(MINUTES).tumbling_window("2h", aggregate=mf.sum_()).stream(since="first")
-    assert [await anext(doubled) for _ in range(2)] == [21, 7]
-    # A superseded result still has its lineage.
+    assert sorted([(await anext(replayed)).value for _ in range(4)]) == [3, 4, 10, 11]
+    # A replaced result still has its lineage.
     await mesh.command(f"why {before[0].id}")
 
 
@@ -174,71 +162,105 @@ async def test_a_stopped_consumer_is_corrected_when_it_starts(simulated_mesh: Si
     await chain.fill(*READINGS[:3])
     await simulated_mesh.stop("w2")
     await chain.fill(*READINGS[3:])
-    await chain.rewind(ends=False)
+    await chain.rewind()
     await simulated_mesh.restart("w2")
     await chain.settle()
     assert await chain.values(TOTALS) == [11, 21, 24]
 
 
-async def test_a_rewind_of_its_own_keeps_waiting_for_the_one_upstream(simulated_mesh: SimulatedMesh) -> None:
+@pytest.mark.parametrize("options", [{}, {"closed_after": "0s"}], ids=["repaired", "compared"])
+async def test_a_limited_rewind_changes_only_its_results_and_the_period_stays_closed(
+    simulated_mesh: SimulatedMesh, options: dict[str, Any]
+) -> None:
     mesh = simulated_mesh
     chain = Chain(mesh)
-    await chain.start()
+    chain.truck, chain.panel, _ = await mesh.start("truck", "panel", ("w1", chain.minutes(**options)))
+    for minute in range(4):
+        for key in "ab":
+            await chain.truck.publish(FUEL.of("truck"), 9, key=key, time=START + timedelta(minutes=minute))
+    await mesh.advance(5)
+    await mesh.command("consumer close minutes --until 1s")
+    since, until = ((START + timedelta(minutes=minute)).isoformat() for minute in (1, 2))
+    assert "closed" in (await mesh.command("consumer rewind minutes --key b", check=False)).err
+    await chain.rewind(since, f"--until {until} --device truck --key b")
+    history = await chain.panel.history(MINUTES)
+    changed = [(event.key, event.window_start) for event in history if event.value == 9]
+    assert (len(history), changed) == (6, [("b", int(START.timestamp() + 60) * 10**9)])
+    listed = await mesh.command("consumer differences minutes --json")
+    assert len(listed.json["differences"]) == 5
+
+
+async def test_a_replay_that_exceeds_its_memory_takes_several_passes(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replayed_results, "BYTES_MAX", 1)
+    monkeypatch.setattr(task_outputs, "BATCH_EVENTS_MAX", 1)
+    chain = Chain(simulated_mesh)
+    worker = "w1", chain.minutes(closed_after="0s")
+    chain.truck, chain.panel, _ = await simulated_mesh.start("truck", "panel", worker)
     await chain.fill(*READINGS)
-    await mesh.stop("w1")
-    await chain.rewind(ends=False)
-    seek = "consumer rewind hours --yes"
-    assert "rewind upstream" in (await mesh.command(seek)).out
-    assert "rewind upstream" in (await mesh.command(seek, check=False)).err
-    await mesh.restart("w1")
-    await chain.settle()
-    assert await chain.values(TOTALS) == [11, 21, 24]
+    await chain.rewind()
+    assert await chain.values(MINUTES) == [9, 2, 1, 9, 3]
 
 
-async def test_a_rewind_needs_permission_for_each_consumer_and_names_the_rest(
+@pytest.fixture
+def level_4(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(policy_store, "NEWEST_LEVEL", 4)
+
+
+async def test_at_level_4_it_only_adds_missing_results(level_4: None, simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    chain = Chain(mesh)
+    chain.truck, chain.panel, _ = await mesh.start("truck", "panel", ("w1", chain.minutes()))
+    await chain.fill((0, 9), (5, 0))
+    await chain.fill((2, 7))
+    assert "upgrade finish" in (await mesh.command("consumer rewind minutes --key a --yes", check=False)).err
+    assert "only adds missing results" in await chain.rewind()
+    assert (await chain.panel.history(MINUTES)).values == [5, 7]
+    assert "upgrade finish" in str((await mesh.status()).warnings)
+    await mesh.command("upgrade finish")
+    await mesh.advance(5)
+    await chain.rewind()
+    assert await chain.values(MINUTES) == [9, 7]
+    assert not (await mesh.status()).warnings
+
+
+async def test_an_alarm_that_the_new_version_would_not_have_raised_ends(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
     chain = Chain(mesh)
-    await chain.start(failover=True)
-    await chain.fill(*READINGS)
+    alarms = mf.route("fleet/fuel/alarms", bool, retention="60d")
+    paged: list[bool] = []
+
+    def declare(node: mf.Node) -> None:
+        capped = node.pipe(FUEL).map(lambda litres: min(litres, chain.limit))
+        capped.hysteresis(low=2, high=8).into(alarms, name="minutes")
+        node.on(alarms, name="pager", corrections=False)(paged.append)
+
     chain.limit = 100
-    other = await mesh.start("other")
-    command = SubmitCommand(ConsumerName("minutes"), "1", "seek_backward")
-    downstream = await other.admin.query(CONSUMER_COMMAND, command)
-    assert [(one.name, one.limitation) for one in downstream.consumers] == [("hours", "permission")]
-    await mesh.restart("w1")
-    await mesh.advance(10)
-    assert await chain.values(MINUTES) == [9, 2, 1, 9, 3]
-    assert await chain.values(TOTALS) == [7, 13, 16]
-
-    await mesh.restart("w2")
-    await mesh.advance(5)
-    (problem,) = (await mesh.status()).problems
-    assert "results of fleet/fuel/minutes that a rewind has superseded" in problem
-    await mesh.command(f"{problem.split('`')[-2].removeprefix('meshfold ')} --yes")
+    chain.truck, panel, _ = await mesh.start("truck", "panel", ("w1", app(declare)))
+    await chain.fill((0, 1), (1, 9))
+    chain.limit = 5
+    await mesh.command("consumer rewind minutes --yes")
     await chain.settle()
-    assert await chain.values(TOTALS) == [11, 21, 24]
-    assert not (await mesh.status()).problems
+    assert paged == [False, True, False]
+    assert (
+        (await panel.history(alarms)).values
+        == [own.value for own in (await panel.latest(alarms)).values()]
+        == [False]
+    )
 
 
-async def test_no_writer_supersedes_the_results_of_another_or_its_own_without_a_command(
+async def test_a_rewind_leaves_the_results_of_another_writer(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
     chain = Chain(mesh)
     await chain.start()
     # With the same input, the second pipeline would be refused.
-    other = await mesh.start(("other", chain.minutes(FUEL.of("truck"))))
+    await mesh.start(("other", chain.minutes(FUEL.of("truck"))))
     await chain.fill((0, 9), (1, 0))
-    tasks = (await other.admin.query(CONSUMER_LIST, ListTasks("minutes"))).tasks
-    for task in tasks:
-        for state_id, recomputed_ns in ((task.progress.state_id, 2**63 - 1), (b"new", 0)):
-            claim = msgspec.structs.replace(
-                task.progress, state_id=state_id, recomputed_ns=recomputed_ns, is_recomputing=True
-            )
-            query = RegisterTask("minutes", "main", "pipeline", 0, TASK_PROGRESS.encode(claim))
-            await other.admin.query(CONSUMER_REGISTER, query)
     assert await chain.values(MINUTES) == [5, 5]
     chain.limit = 100
     await mesh.command("consumer rewind minutes --node other --yes")
@@ -252,7 +274,7 @@ async def test_no_writer_supersedes_the_results_of_another_or_its_own_without_a_
     [({"partitions": 3}, {"partitions": 2}), ({}, {"failover": True}), ({"failover": True}, {})],
     ids=["other partitions", "to failover", "to the disk"],
 )
-async def test_it_supersedes_the_results_of_its_earlier_tasks(
+async def test_it_withdraws_the_results_of_its_earlier_tasks(
     simulated_mesh: SimulatedMesh, before: dict[str, Any], after: dict[str, Any]
 ) -> None:
     chain = Chain(simulated_mesh)
@@ -264,6 +286,32 @@ async def test_it_supersedes_the_results_of_its_earlier_tasks(
     assert await chain.values(TOTALS) == [7, 17, 20]
 
 
+async def test_it_withdraws_the_results_of_a_node_from_which_it_has_moved(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    chain = Chain(mesh)
+    chain.truck, chain.panel, _ = await mesh.start("truck", "panel", ("w1", chain.minutes()))
+    await chain.fill(*READINGS[:3])
+    await mesh.restart("w1", chain.minutes(failover=True))
+    await chain.fill(*READINGS[3:5])
+    await mesh.stop("w1")
+    other = await mesh.start(("other", chain.minutes()))
+    await chain.fill(*READINGS[5:])
+    producers = {event.producer for event in await chain.panel.history(MINUTES)}
+    assert len(producers) == 3
+
+    async def may_withdraw() -> bool:
+        queries = (JoinCorrectors(MINUTES.address, producer) for producer in producers)
+        return any([(await other.admin.query(DURABLE_JOIN_CORRECTORS, own)).group for own in queries])
+
+    # Only an operator's rewind permits that.
+    assert not await may_withdraw()
+    await chain.rewind()
+    assert await chain.values(MINUTES) == [9, 2, 1, 9, 3]
+    assert not await may_withdraw()
+
+
 async def test_results_whose_input_has_expired_are_kept(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     chain = Chain(mesh, FUEL.with_options(retention="2h"))
@@ -273,12 +321,12 @@ async def test_results_whose_input_has_expired_are_kept(simulated_mesh: Simulate
         await mesh.advance(2)
         await mesh.skip("50m")
     await mesh.advance(70)
-    assert "results from before the retained input are kept" in await chain.rewind()
+    assert "the results that depend on them are kept" in await chain.rewind()
     assert await chain.values(MINUTES) == [5, 5, 5, 9, 9]
     assert await chain.values(HOURS) == [10, 5, 9, 9]
 
 
-async def test_the_command_names_what_expiry_keeps_it_from_correcting(simulated_mesh: SimulatedMesh) -> None:
+async def test_the_command_warns_that_a_table_forgets_its_expired_rows(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     minutes = MINUTES.with_options(retention="2h")
     prices = mf.route("fleet/fuel/prices", int, retention="2h")
@@ -294,9 +342,6 @@ async def test_the_command_names_what_expiry_keeps_it_from_correcting(simulated_
     await mesh.advance(5)
     await mesh.skip("3h")
     await mesh.advance(70)
-    preview = (await mesh.command("consumer rewind minutes", check=False)).err
-    assert "hours on w2 is rewound afterwards; it keeps the results of its expired input" in preview
-    assert "totals on w2 cannot be corrected: it would forget the expired rows" in preview
     preview = (await mesh.command("consumer rewind totals", check=False)).err
     assert "it forgets the expired rows of its table" in preview
 

@@ -23,7 +23,17 @@ import msgspec
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.consumer_kinds import AT_BROKER, IDLE, KINDS, ON_DISK, SILENT, Job, each_of
+from mesh.tests.support.consumer_kinds import (
+    AT_BROKER,
+    BASE,
+    IDLE,
+    KINDS,
+    ON_DISK,
+    RESULTS,
+    SILENT,
+    Job,
+    each_of,
+)
 from mesh.tests.support.simulated_consumers import NUMBERS
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
@@ -108,7 +118,12 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
         assert await job.audited() == {"delivered": 1, "dead_letter": 1}
     if job.kind != "queue":
         await job.command("rewind --yes")
-        await job.has_done(1, 2, 3, 4, 5)
+        if job.has_state:
+            await mesh.advance(8)
+            results = await job.source.history(RESULTS)
+            assert sorted(value % BASE for value in results.values) == [1, 2, 3, 4, 5]
+        else:
+            await job.has_done(1, 2, 3, 4, 5)
     assert (await job.listed(), await problems(job)) == (IDLE, [])
     assert [event.value for event in await job.source.history(TOTALS)] == [1, 3, 6, 10, 15]
 

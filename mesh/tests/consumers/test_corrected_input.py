@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.transactional_table import TransactionalTable
 from mesh.tests.support.versions import replace, withdraw
 from meshfold.core.errors import Rejected, WiringError
 from meshfold.testing import SimulatedMesh, SimulatedSink
@@ -358,13 +357,3 @@ async def test_a_gateways_sink_applies_corrections_only_if_its_connector_does(
     assert "the sink topic" in line
     sinks = map(mesh.gateway("office").sink, ("topic", "asking", "table"))
     assert [sink.values for sink in sinks] == [[1], [1, 11], [11]]
-
-
-async def test_a_sink_that_deletes_does_not_take_a_repair_for_a_rewind(simulated_mesh: SimulatedMesh) -> None:
-    mesh = simulated_mesh
-    meter, office = await mesh.start("meter", "office")
-    sink = office.sink("table", TransactionalTable(), of=KWH, corrections=True)
-    (first,) = await readings(mesh, meter, 1)
-    replace(meter.bridge.graph, first, 11, taints=["STATE_RECOMPUTED"])
-    await mesh.until(lambda: sink.counters["written"] == 2)
-    assert sink.counters["connections"] == 1

@@ -165,12 +165,13 @@ async def test_a_rewind_empties_the_state_and_a_forward_seek_keeps_it(plant: Pla
     await plant.has([1, 3])
     assert (await mesh.command("consumer rewind sums", check=False)).code == 2
     await mesh.command("consumer rewind sums --yes")
-    await plant.has([1, 3, 1, 3])
+    await mesh.advance(5)
     await mesh.command("consumer seek sums --to now --yes")
     await plant.store([10])
-    await plant.has([1, 3, 1, 3, 13])
+    await plant.has([1, 3, 13])
     await mesh.command("consumer rewind sums --yes")
-    await plant.has([1, 3, 1, 3, 13, 1, 3, 13])
+    await plant.store([1])
+    await plant.has([1, 3, 13, 14])
 
 
 async def test_the_lag_of_a_partition_has_the_events_of_all_keys_behind_its_offset(plant: Plant) -> None:

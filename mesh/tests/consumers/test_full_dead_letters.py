@@ -36,14 +36,14 @@ async def test_a_full_store_does_not_block_a_rewind(
 
     # The fix has another bug, so the replay fills the store too.
     broken = range(2, 20)
-    plant.results.clear()
     await mesh.command("consumer rewind sums --yes")
-    await plant.has([0, 2])
+    assert await is_full()
     mesh.kill("w1")
     await mesh.restart("w1")
     assert await is_full()
 
     broken = range(0)
     await mesh.command("consumer redrive sums")
-    await plant.has(list(range(0, 80, 2)))
+    await mesh.until(lambda: len(plant.results) == 40)
+    assert sorted(plant.results) == list(range(0, 80, 2))
     assert not await plant.dead_letters()

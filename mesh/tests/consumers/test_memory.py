@@ -27,6 +27,7 @@ async def test_a_rewind_frees_the_graph_of_the_previous_run(simulated_mesh: Simu
     counts = [count_graphs()]
     for _ in range(2):
         await job.command("rewind --yes")
-        await job.has_done(1, 3)
+        await simulated_mesh.advance(8)
+        assert "rewind" not in (await simulated_mesh.command("consumer ls")).out
         counts.append(count_graphs())
-    assert counts == counts[:1] * 3
+    assert counts[0] >= counts[1] == counts[2]

@@ -1,4 +1,4 @@
-"""What a rewind has superseded leaves the latest values, and costs queries nothing."""
+"""A rewind removes obsolete latest values, and publishes nothing that is right."""
 
 import time
 
@@ -44,23 +44,18 @@ def test_a_key_without_a_result_loses_its_latest_value(kind):
     simulate(scenario)
 
 
-def test_a_page_does_not_download_superseded_results():
+def test_a_rewind_of_right_results_publishes_nothing():
     async def centre(node, stop):
         node.pipe(KWH).map(mf.value * 2).into(DOUBLES, name="doubles")
 
     async def scenario(mesh):
         meter, office, _ = await mesh.start("meter", "office", centre)
         await meter.publish_many(KWH, list(range(4000)), until="processed")
-        downloads = []
-        for rewinds in (0, 4):
-            for _ in range(rewinds):
-                await mesh.command("consumer rewind doubles --yes")
-                await mesh.advance(6)
-            before = mesh.network_bytes("office")
-            assert (await office.history(DOUBLES, limit=3)).values == [0, 2, 4]
-            downloads.append(mesh.network_bytes("office") - before)
-        assert downloads[1] < 2 * downloads[0]
-        whole = await office.history(DOUBLES)
-        assert (len(whole), whole.gaps) == (4000, ())
+        before = [event.id for event in await office.history(DOUBLES)]
+        await mesh.command("consumer rewind doubles --yes")
+        await mesh.advance(6)
+        assert "rewind" not in (await mesh.command("consumer ls")).out
+        after = await office.history(DOUBLES, replaced=True)
+        assert ([event.id for event in after], len(after), after.gaps) == (before, 4000, ())
 
     simulate(scenario)

@@ -293,9 +293,10 @@ async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_u
         assert (await mesh.command("consumer cancel sums --json")).json["cancelled"] == "rewind"
         assert (await mesh.command("consumer cancel sums", check=False)).code == 1
         await mesh.command("consumer rewind sums --yes")
-    await mesh.until(lambda: sums == [100, 100], 15)
+    await mesh.advance(20)
+    assert "pending" not in (await mesh.command("consumer ls --node worker")).out
+    assert sums == [100]
 
-    await mesh.advance(6)
     monkeypatch.setattr(consumer_findings, "OVERDUE_MS", -1)
     monkeypatch.setattr(GraphRunner, "seek", lambda *_: asyncio.Event().wait())
     await mesh.command("consumer rewind sums --yes")

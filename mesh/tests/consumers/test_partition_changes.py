@@ -175,4 +175,7 @@ async def test_a_command_that_waits_reaches_the_new_partitions(plant: Plant) -> 
     await plant.mesh.command("consumer rewind sums --yes", check=False)
     await plant.deploy(version(3))
     await plant.is_well()
-    assert sorted(plant.results[5:]) == list(range(5))
+    history = await plant.source.history(RESULTS)
+    assert sorted(history.values) == list(range(5))
+    # Each key has a result of its new partition, which is no first version.
+    assert (len({event.producer for event in history}), len(plant.results)) == (3, 5)

@@ -266,7 +266,8 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
     await plant.workers(consumer(kind, key_by=value, partitions=3, since="last"))
     await has(5)
     await plant.mesh.command("consumer rewind sums --yes")
-    await has(*range(6))
+    # A pipeline publishes only what is missing.
+    await has(*range(5 if kind == "pipeline" else 6))
     await plant.mesh.stop("w1")
     await plant.store(range(6, 12))
     await plant.mesh.advance(2)
@@ -278,7 +279,7 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
     assert sum(row["counters"].get("skipped", 0) for row in rows) == 6
     await has()
     await plant.mesh.command("consumer rewind sums --yes")
-    await has(*range(13))
+    await has(*(range(6, 12) if kind == "pipeline" else range(13)))
 
 
 async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant) -> None:

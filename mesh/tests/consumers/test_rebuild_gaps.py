@@ -85,7 +85,7 @@ async def test_complete_windows_after_expired_input_are_no_finding(simulated_mes
     await plant.mesh.command("consumer rewind sums --yes")
     await plant.mesh.advance(15)
     assert not await findings(plant)
-    assert any("STATE_RECOMPUTED" in event.taints for event in await plant.source.history(SUMS))
+    assert not any(event.taints for event in await plant.source.history(SUMS))
     for route in (SUMS, ROLL_UP):
         history = await plant.source.history(route)
         assert sum(event.value for event in history) == 14

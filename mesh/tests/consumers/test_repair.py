@@ -74,7 +74,7 @@ async def test_a_command_discards_a_checkpoint_that_another_release_has_written(
 
     await mesh.command(f"consumer {command} --yes")
     await mesh.advance("20s")
-    assert sorted(seen) == list(range(9))
+    assert sorted(set(seen)) == list(range(9))
     assert not (await mesh.status()).problems
 
 
@@ -109,6 +109,6 @@ async def test_a_rewind_of_an_unreadable_checkpoint_repeats_nothing_from_before_
     await edge.publish(NUMBERS, 3)
     await mesh.until(lambda: 3 in seen)
     await mesh.advance(3)
-    assert seen == [1, 2, 2, 3]
+    assert seen == ([1, 2, 2, 3] if record == "handler.head" else [1, 2, 3])
     if record == "pipeline.head":
         assert [event.value for event in await edge.history(COPIES)] == [1, 2, 3]

@@ -133,19 +133,27 @@ async def test_a_rewind_equals_an_uninterrupted_run(plant: Plant, seed: int) -> 
     assert all(event.time >= since_ns for event in again)
     assert all(row(event) in expected for event in after if event.id not in partial)
     assert any(event.id in partial for event in after if event.route == RESULTS) == expires
+    # A result whose input has expired stays, and no other one differs.
+    assert {event.id for event in before if event.route in (RESULTS, COPIES)} <= {event.id for event in after}
     if expires:
         assert all(event.id not in partial for event in after if event.route == COPIES)
         assert [event for event in after if event.route == SUMS][-1].id not in partial
         return
-    assert Counter(map(row, again)) == Counter(row(event) for event in before if event.time >= since_ns)
     # A sum is tainted only if its window lacks a late reading, and an alarm only after such a window.
     lacking = {(event.key, event.time // WIDTH_NS) for event in await plant.source.history(LATE)}
-    for event in (event for event in again if event.id in partial):
+    for event in (event for event in after if event.id in partial):
         windows = [window for key, window in lacking if key == event.key and window <= event.time // WIDTH_NS]
         assert windows if event.route == ALARMS else event.route == SUMS and event.time // WIDTH_NS in windows
     assert Counter(map(row, after)) == expected
-    by_id = {event.id: event for event in after}
-    assert all(by_id[event.parents[-1]].time == event.time for event in again if event.route == ALARMS)
+    # A replay knows better which windows lack a late reading, and changes only their taints.
+    replaced = {event.id: event for event in before}
+    for event in again:
+        earlier = replaced[event.replaces]
+        assert row(earlier) == row(event)
+        assert (Taint.STATE_PARTIAL in earlier.taints) != (event.id in partial), (
+            earlier.taints,
+            event.taints,
+        )
 
 
 @pytest.mark.soak_variants
@@ -236,6 +244,11 @@ async def test_a_dead_letter_from_before_the_time_stays_one(plant: Plant) -> Non
             raise mf.Rejected("a bug")
         return total + number
 
+    async def totals() -> list[int]:
+        return [
+            event.value for event in sorted(await plant.source.history(RESULTS), key=lambda own: own.time)
+        ]
+
     plant.mesh.allow_failures("a bug")
     await plant.workers(lambda node: node.pipe(NUMBERS).scan(add, 0).into(RESULTS, name="sums"))
     for number in (1, 2, 4, 8):
@@ -244,24 +257,23 @@ async def test_a_dead_letter_from_before_the_time_stays_one(plant: Plant) -> Non
     broken.clear()
     await plant.mesh.command(f"consumer rewind sums --since {at(3).isoformat()} --yes")
     await plant.mesh.advance(2)
+    assert await totals() == [2, 6, 14]
     await plant.mesh.command("consumer redrive sums")
-    await plant.has([2, 10, 6, 14, 15])
+    await plant.has([2, 10, 14, 15])
+    assert await totals() == [1, 3, 7, 15]
 
 
-async def test_a_result_of_a_timer_after_the_replay_is_marked(plant: Plant) -> None:
+async def test_the_result_of_a_timer_is_not_repeated(plant: Plant) -> None:
     await plant.workers(
         lambda node: node.pipe(NUMBERS).debounce("2s").into(RESULTS, name="sums", closed_after="0s")
     )
     await plant.store([1])
     await plant.has([1])
     await plant.mesh.command("consumer rewind sums --yes")
-    await plant.has([1, 1])
+    await plant.mesh.advance(5)
     await plant.source.publish(NUMBERS, 2, time=YESTERDAY)
-    await plant.has([1, 1, 2])
-    marked = [
-        event.value for event in await plant.source.history(RESULTS) if Taint.STATE_RECOMPUTED in event.taints
-    ]
-    assert marked == [1]
+    await plant.has([1, 2])
+    assert sorted((await plant.source.history(RESULTS)).values) == [1, 2]
 
 
 async def test_a_table_that_is_added_after_a_seek_has_all_its_rows(plant: Plant) -> None:
@@ -284,8 +296,7 @@ async def test_a_table_that_is_added_after_a_seek_has_all_its_rows(plant: Plant)
     await plant.has([2, 21])
 
 
-async def test_a_seek_that_repairs_a_rejected_version_marks_its_results(plant: Plant) -> None:
-    plant.mesh.allow_failures("cannot continue")
+async def test_a_rewind_of_a_stopped_pipeline_applies_to_its_next_version(plant: Plant) -> None:
     await plant.workers(version())
     await plant.store([1])
     await plant.has([1])
@@ -293,9 +304,9 @@ async def test_a_seek_that_repairs_a_rejected_version_marks_its_results(plant: P
     await plant.mesh.command("consumer rewind sums --yes")
     await plant.store([2])
     await plant.deploy(version(width="8s"))
-    await plant.has([1, 1, 3])
-    marks = [Taint.STATE_RECOMPUTED in event.taints for event in await plant.source.history(RESULTS)]
-    assert marks == [True, False]
+    await plant.has([1, 3])
+    await plant.is_well()
+    assert [(event.value, *event.taints) for event in await plant.source.history(RESULTS)] == [(1,), (3,)]
 
 
 async def test_an_operator_rewinds_compares_and_asks_why(plant: Plant) -> None:
@@ -310,7 +321,7 @@ async def test_an_operator_rewinds_compares_and_asks_why(plant: Plant) -> None:
     before = await plant.source.history(RESULTS)
     limit = 3
     await mesh.command("consumer rewind sums --yes")
-    await plant.has([1, 1, 5, 1, 1, 3])
+    await mesh.advance(3)
     after = await plant.source.history(RESULTS)
     assert [(change.kind, change.after and change.after.value) for change in after.differences(before)] == [
         ("changed", 3)

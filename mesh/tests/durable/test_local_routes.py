@@ -144,7 +144,7 @@ async def test_a_reset_and_a_seek_rebuild_the_state_from_it(mesh: SimulatedMesh)
     await mesh.advance(10)
     again = list(await edge.history(TOTALS))
     assert [event.value for event in again] == [10]
-    assert not {event.id for event in again} & {event.id for event in results}
+    assert again[0].id == results[-1].id
 
 
 async def test_history_selects_by_key_and_time_in_indexed_blocks(mesh: SimulatedMesh) -> None:

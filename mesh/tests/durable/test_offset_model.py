@@ -192,28 +192,6 @@ class ReaderModel(Model):
         assert self.tracker.is_full == (len(sizes) >= 3 or (len(sizes) == 2 and sum(sizes) >= 8))
 
 
-def test_deferred_events_stay_out_of_the_offset_and_do_not_fill_the_reader(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(offset_tracker, "OPEN_BATCHES_MAX", 2)
-    offset = ReaderOffset()
-    tracker = OffsetTracker()
-    batches = [batch_of(ROUTES[seq % 2], seq, 1 + (seq - 1) // 2 * 3, 3) for seq in range(1, 9)]
-    for batch in batches:
-        opened = OpenBatch(batch, offset.stream_offset, range(batch.first_seq, batch.last_seq + 1))
-        tracker.add(opened)
-        (tracker.remove if batch.seq % 2 or batch.seq == 2 else tracker.defer)(opened)
-        offset.touch(batch.source).add(batch.first_seq, batch.last_seq)
-        offset.stream_offset = StreamOffset(batch.seq)
-    saved = tracker.offset(offset)
-    assert tracker.is_idle and not tracker.is_full
-    assert saved.stream_offset.seq == 3
-    assert [
-        batch.seq for batch in batches if not saved.has(batch.source, batch.first_seq, batch.last_seq)
-    ] == [4, 6, 8]
-    assert [(seq, count) for _, seq, count in saved.again] == [(4, 9)]
-
-
 @pytest.mark.slow
 def test_a_saved_offset_covers_exactly_the_finished_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "UNFINISHED_ENTRIES_MAX", 2)

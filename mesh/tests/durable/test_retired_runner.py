@@ -6,7 +6,6 @@ from itertools import count
 from typing import Any
 
 import pytest
-from msgspec import structs
 
 import meshfold as mf
 from mesh.tests.support.forgery import store_as, task_id
@@ -16,19 +15,7 @@ from meshfold_mesh.consumers.checkpoints.records import CHANGELOG_RECORD, Change
 from meshfold_mesh.durable import ProducerId, Sections
 from meshfold_mesh.durable.offset import RUNS_MAX
 from meshfold_mesh.member.consumer_names import TaskName
-from meshfold_mesh.protocol.consumers import (
-    CONSUMER_COMMAND,
-    CONSUMER_LIST,
-    CONSUMER_REGISTER,
-    TASK_PROGRESS,
-    CommandResult,
-    ConsumerName,
-    ListTasks,
-    RegisterTask,
-    SubmitCommand,
-)
 from meshfold_mesh.protocol.producer_groups import DURABLE_JOIN_GROUP, JoinGroup
-from meshfold_mesh.protocol.supersessions import ALL_TIMES
 
 RULES = """
 [roles.runner]
@@ -94,23 +81,6 @@ async def mark_last_commit(node: mf.Node) -> None:
     await node._lifecycle.reply(mark())
 
 
-async def supersede_current_state(node: mf.Node) -> None:
-    """Report a rewind that has not happened, with a token that no later report reaches."""
-    (task,) = (await node.admin.query(CONSUMER_LIST, ListTasks("alarm"))).tasks
-    await node.admin.query(CONSUMER_COMMAND, SubmitCommand(ConsumerName("alarm"), "1", "seek_backward"))
-    rewound = structs.replace(
-        task.progress, state_id=b"new", recomputed_ns=ALL_TIMES, command=CommandResult("1")
-    )
-    report = RegisterTask("alarm", "main", "pipeline", 2**30, TASK_PROGRESS.encode(rewound))
-    await node.admin.query(CONSUMER_REGISTER, report)
-
-
-async def supersede_as_plain_writer(node: mf.Node) -> None:
-    """Do the same without ever joining the producer group of the consumer."""
-    await node.publish(ALARMS, -1, until="broker")
-    await supersede_current_state(node)
-
-
 async def attacked(
     mesh: SimulatedMesh, attack: Any, *, is_standby: bool = False
 ) -> tuple[mf.Node, list[int]]:
@@ -148,24 +118,15 @@ async def test_forged_outputs_suppress_none_after_the_retirement(
     assert [value for value in paged if value > 0] == [1, 2, 3]
 
 
-@pytest.mark.soak_variants
-@pytest.mark.parametrize(
-    ("attack", "is_standby", "problem"),
-    [
-        (store_future_claim, False, "which its election has not issued"),
-        (supersede_current_state, False, "readers skip the results of the consumer alarm"),
-        (supersede_as_plain_writer, True, "readers skip the results of the consumer alarm"),
-    ],
-)
 async def test_status_names_a_damaged_checkpoint_and_a_rewind_repairs_it(
-    simulated_mesh: SimulatedMesh, attack: Any, is_standby: bool, problem: str
+    simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    kiln, paged = await attacked(mesh, attack, is_standby=is_standby)
+    kiln, paged = await attacked(mesh, store_future_claim)
     await kiln.publish(CELSIUS, 2)
-    await mesh.advance("70s" if is_standby else "20s")
+    await mesh.advance("20s")
     status = " ".join((await mesh.command("status", check=False)).out.split())
-    assert problem in status
+    assert "which its election has not issued" in status
     assert "`meshfold consumer rewind alarm`" in status
     await mesh.command("consumer rewind alarm --yes")
     await kiln.publish(CELSIUS, 3)
@@ -173,7 +134,7 @@ async def test_status_names_a_damaged_checkpoint_and_a_rewind_repairs_it(
     await mesh.advance("15s")
     pager = mesh.node("pager")
     assert pager is not None
-    assert [event.value for event in await pager.history(ALARMS) if event.value > 0] == [1, 2, 3]
+    assert sorted((await pager.history(ALARMS)).values) == sorted(paged) == [1, 2, 3]
     assert "consumer alarm" not in (await mesh.command("status", check=False)).out
 
 

@@ -230,7 +230,7 @@ async def test_no_rewind_waits_for_a_task_that_a_retired_node_has_invented(
     await mesh.command("consumer rewind billing --node worker-1 --yes")
     await mesh.advance(20)
     tasks = (await running(mesh, "office").admin.query(CONSUMER_LIST, ListTasks())).tasks
-    assert [task.name for task in tasks if task.progress.command.id] == ["billing", "totals"]
+    assert [task.name for task in tasks if task.progress.command.id] == ["billing"]
     assert not [task for task in tasks if task.failover and task.command]
 
 

@@ -1,7 +1,6 @@
-"""A rewind at one site supersedes the earlier results at the linked sites, and at no other route."""
+"""Linked sites follow a rewind, and honour the supersessions of release 0.5 only from the right voters."""
 
 import asyncio
-import contextlib
 import shutil
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -13,7 +12,6 @@ import meshfold as mf
 from mesh.tests.consumers.test_chain_rewinds import START, app
 from mesh.tests.durable.test_retirements import store_report
 from mesh.tests.support.node_parts import parts_of
-from mesh.tests.support.transactional_table import TransactionalTable
 from meshfold.core.errors import GrantDenied, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
@@ -29,6 +27,7 @@ from meshfold_mesh.protocol.route_statements import (
 )
 from meshfold_mesh.protocol.supersessions import ALL_TIMES, Supersession
 from meshfold_mesh.protocol.vouchers import SITE_VOUCH, VouchRequest
+from meshfold_mesh.voter.store.ledger import statement_writer
 from meshfold_security import Header
 from meshfold_security.stored import stored_address
 
@@ -124,20 +123,13 @@ async def wait_for_values(
     assert await values(node, route) == expected
 
 
-async def apply_fix(centre: SimulatedMesh) -> None:
-    (problem,) = (await centre.status()).problems
-    assert "results of edge/fuel/minutes@ship that a rewind has superseded" in problem
-    await centre.command(f"{problem.split('`')[-2].removeprefix('meshfold ')} --yes")
-    await centre.advance(12)
-
-
 @pytest.mark.soak_variants
 @pytest.mark.parametrize(
     "options",
     [{}, {"partitions": 2}, {"node": "hub"}],
     ids=["local", "partitions", "on the voter"],
 )
-async def test_the_centre_has_each_window_once_and_is_right_after_its_own_rewind(
+async def test_the_centre_has_each_window_once_and_follows_by_itself(
     simulated_mesh: SimulatedMesh, options: dict[str, Any]
 ) -> None:
     centre = simulated_mesh
@@ -148,57 +140,8 @@ async def test_the_centre_has_each_window_once_and_is_right_after_its_own_rewind
     await ship.rewind(10, minute=75)
     await wait_for_values(centre, office, ship.copy, [45, 10, 5, 90, 30])
     assert [event.value for event in (await office.latest(ship.copy)).values()] == [30]
-    # The ship has started no rewind here, and nothing is counted twice.
-    assert await values(office, TOTALS) == [11, 21, 24]
-    await apply_fix(centre)
-    assert await values(office, TOTALS) == [55, 150, 180]
+    await wait_for_values(centre, office, TOTALS, [55, 150, 180])
     assert not (await centre.status()).problems
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("option", ["newest_first", "metadata_first"])
-async def test_no_result_overtakes_the_rewind_after_an_outage(
-    simulated_mesh: SimulatedMesh, option: str
-) -> None:
-    centre = simulated_mesh
-    ship = await Ship.start(centre)
-    await ship.link(centre, f'{option} = ["edge/>"]')
-    office = await centre.start("office")
-    with centre.disconnect("relay"):
-        await ship.rewind()
-        assert await values(office, ship.copy) == BEFORE
-        slow = centre.bandwidth("relay", 500)
-    with slow:
-        await wait_for_values(centre, office, ship.copy, AFTER, 200)
-
-
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("case", ["newest_first", "outage", "connected"])
-async def test_a_table_at_the_centre_changes_when_all_results_have_crossed(
-    simulated_mesh: SimulatedMesh, case: str
-) -> None:
-    centre = simulated_mesh
-    ship = await Ship.start(centre)
-    await ship.link(centre, 'newest_first = ["edge/>"]' * (case == "newest_first"))
-    office = await centre.start("office")
-    table = TransactionalTable()
-    office.sink("table", table, of=MINUTES.at_site("*"))
-    await table.wait_for(centre, sorted(BEFORE))
-    table.versions = [sorted(BEFORE)]
-    with contextlib.nullcontext() if case == "connected" else centre.disconnect("relay"):
-        # The link has to notice the outage, or it sends its bundles in order.
-        await centre.advance(40 if case == "newest_first" else 0)
-        slow = centre.bandwidth("relay", 500)
-        await ship.rewind()
-        # The result that this closes can overtake those of the rewind.
-        edge = ship.mesh.node("edge")
-        assert edge is not None
-        await edge.publish(LITRES, 0, time=START + timedelta(hours=4), until="broker")
-        await centre.advance(3)
-    # The sink must not rely on the link being faster than itself.
-    with slow, centre.delay("link-1", "800ms"):
-        await table.wait_for(centre, [0, *sorted(AFTER)], 200)
-    assert all(version[-len(AFTER) :] == sorted(AFTER) for version in table.versions[1:])
 
 
 async def test_a_rewind_outlasts_the_loss_of_both_stores_and_of_a_journal(
@@ -220,26 +163,14 @@ async def test_a_rewind_outlasts_the_loss_of_both_stores_and_of_a_journal(
     await wait_for_values(centre, office, ship.copy, AFTER)
 
 
-@pytest.mark.soak_variants
-@pytest.mark.parametrize("place", ["journal", "store"])
-async def test_a_rewind_crosses_after_its_entry_has_expired(
-    simulated_mesh: SimulatedMesh, place: str
-) -> None:
-    centre = simulated_mesh
-    minutes = MINUTES.with_options(retention="1m") if place == "store" else MINUTES
-    ship = await Ship.start(centre, minutes=minutes)
-    await ship.link(centre)
-    if place == "journal":
-        await ship.mesh.apply(f'[links.{centre.name}]\nsends = ["{minutes.text}"]\nretention = "1m"\n')
-    await centre.command(f"route retention {ship.copy.text} --for 30d --yes")
-    office = await centre.start("office")
-    assert await values(office, ship.copy) == BEFORE
-    stopped = centre if place == "journal" else ship.mesh
-    await stopped.stop("link-1")
-    await ship.rewind(minute=75)
-    await centre.advance(100)
-    await stopped.start("link-1")
-    await wait_for_values(centre, office, ship.copy, [9, 2, 1])
+@pytest.fixture
+def statements(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the voters store a statement on each route that a link sends, as after a rewind of release 0.5."""
+    earlier = {bytes(11): Supersession(0, 0)}
+    monkeypatch.setattr(statement_writer, "CHECK_MS", 1000)
+    monkeypatch.setattr(
+        statement_writer, "RouteStatement", lambda _, writers: RouteStatement(earlier, writers)
+    )
 
 
 async def ask[RequestT, ResponseT](
@@ -287,6 +218,7 @@ async def erasing(office: mf.Node, route: mf.Route[int]) -> RouteStatement:
     return RouteStatement(dict.fromkeys(states, Supersession(superseded_ns=ALL_TIMES)))
 
 
+@pytest.mark.usefixtures("statements")
 async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
     ship = await Ship.start(centre)
@@ -294,10 +226,6 @@ async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: S
     for site in (ship, other):
         await site.link(centre)
     office = await centre.start("office")
-    table = TransactionalTable()
-    office.sink("table", table, of=MINUTES.at_site("*"))
-    for site in (ship, other):
-        await site.rewind()
     link = centre.node("link-1")
     statement = await erasing(office, ship.copy)
 
@@ -333,15 +261,19 @@ async def test_only_the_voters_of_a_site_supersede_its_results(simulated_mesh: S
     assert await refusal(voucher, foreign, other.copy) == ""
 
     await centre.advance(10)
-    assert await values(office, ship.copy) == AFTER
-    assert [row.value for row in table.rows if row.site == "ship"] == AFTER
+    assert await values(office, ship.copy) == BEFORE
+
+    genuine = await signed(voter, MINUTES, statement)
+    assert await refusal(await vouched(ship, genuine), genuine) == ""
+    assert await values(office, ship.copy) == []
+    assert await values(office, other.copy) == BEFORE
 
 
+@pytest.mark.usefixtures("statements")
 async def test_no_voucher_covers_a_statement_of_a_removed_voter(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
     ship = await Ship.start(centre, voters=("a", "b", "c"))
     await ship.link(centre)
-    await ship.rewind()
     frames = {name: await signed(ship.mesh.node(name), MINUTES, RouteStatement()) for name in "abc"}
     (leader,) = [name for name, frame in frames.items() if await vouched(ship, frame)]
     await ship.mesh.command(f"voter rm {leader} --key-file {ship.mesh.root_key}")
@@ -350,14 +282,14 @@ async def test_no_voucher_covers_a_statement_of_a_removed_voter(simulated_mesh: 
     assert (await ask(centre.node("link-1"), SITE_STATEMENT, query)).refused == "role"
 
 
+@pytest.mark.usefixtures("statements")
 async def test_a_site_cannot_use_up_the_records_of_others(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
     ship = await Ship.start(centre)
     other = await Ship.start(centre, "other")
     for site in (ship, other):
         await site.link(centre)
-    await other.rewind()
-    office = await start_office(centre, ship.copy)
+    office = await centre.start("office")
 
     async def flood(count: int) -> None:
         states = {number.to_bytes(11): Supersession(0, 0) for number in range(count)}
@@ -368,7 +300,7 @@ async def test_a_site_cannot_use_up_the_records_of_others(simulated_mesh: Simula
     await flood(8000)
     with pytest.raises(TooLarge, match="@other has exceeded its budget of .* bytes of records of rewinds"):
         await flood(20_000)
-    await ship.rewind()
-    await wait_for_values(centre, office, ship.copy, AFTER)
-    await apply_fix(centre)
-    assert await values(office, TOTALS) == [110, 210, 240]
+    frame = await signed(ship.mesh.node("hub"), MINUTES, await erasing(office, ship.copy))
+    query = RecordStatement(ship.copy.address, await vouched(ship, frame), frame)
+    assert not (await ask(centre.node("link-1"), SITE_STATEMENT, query)).refused
+    assert await values(office, ship.copy) == []

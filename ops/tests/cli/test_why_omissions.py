@@ -85,7 +85,7 @@ async def test_a_result_names_its_late_events_until_a_rewind_counts_them(
     for event in (before[1], (await taxis.results())[51]):
         assert "late" not in await taxis.text(event)
     assert f"[replaced]  {before[1]}" in await taxis.text(before[1])
-    assert "replaced" not in await taxis.text((await taxis.results())[51])
+    assert "[replaced]" not in await taxis.text((await taxis.results())[51])
     assert not (await simulated_mesh.status()).warnings
     flow = (await simulated_mesh.command("status --flow")).out
     assert "no new event since its last start or rewind" in flow

@@ -152,7 +152,7 @@ async def test_closed_after_marks_results_until_a_rewind_replaces_them(simulated
 
     await simulated_mesh.command("consumer rewind bill --yes")
     await simulated_mesh.advance(20)
-    await bill.expect({14: ["recomputed", "closed"], 20: ["recomputed", "closed"]})
+    await bill.expect({14: ["corrected", "closed"], 20: ["closed"]})
 
 
 async def test_the_values_in_the_memory_of_a_node_are_marked(simulated_mesh: SimulatedMesh) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from meshfold_connectors.connector_classes import load_class
 from meshfold_connectors.tls import Tls
-from meshfold_core.ports.connectors import CollectsReadings, DeletesEvents, Reading, Readings, Sink, Source
+from meshfold_core.ports.connectors import CollectsReadings, Reading, Readings, Sink, Source
 from meshfold_core.ports.connectors import Setup as Setup
 from meshfold_core.ports.message_budget import MessageBudget
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 __all__ = (
     "CanBus",
     "CollectsReadings",
-    "DeletesEvents",
     "FileSource",
     "HttpApi",
     "HttpSink",

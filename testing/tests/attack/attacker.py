@@ -259,7 +259,7 @@ class Attacker:
             await all_of(self._call(node, call, victims) for call in calls)
 
     async def _rewind(self, node: mf.Node) -> None:
-        """Rewind the attacker's own consumers, so that there are supersessions to lie about."""
+        """Rewind the attacker's own consumers, so that there is a rewind to lie about."""
         for name in (ConsumerName(LINE), ConsumerName(THIEF, THIEF)):
             command = SubmitCommand(name, self._dice.randbytes(8).hex(), "seek_backward")
             await self._try("rewind", node.admin.query(CONSUMER_COMMAND, command))
@@ -267,9 +267,9 @@ class Attacker:
             await self._try("rewind", self._report_rewind(node))
 
     async def _report_rewind(self, node: mf.Node) -> None:
-        """Report that a pending rewind recomputes everything, and lie about each further field in turn."""
+        """Report that a pending rewind is in progress, and lie about each further field in turn."""
         for real in (await node.admin.query(CONSUMER_LIST, ListTasks(LINE))).tasks[:1]:
-            progress = structs.replace(real.progress, recomputed_ns=0)
+            progress = structs.replace(real.progress, is_recomputing=True)
             variants = [data for _ in range(4) for data in self._records.variants(TASK_PROGRESS, progress)]
             requests = [RegisterTask(LINE, real.task, real.kind, 2**30, data) for data in variants]
             await all_of(self._try("task", node.admin.query(CONSUMER_REGISTER, it)) for it in requests)

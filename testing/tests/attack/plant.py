@@ -56,8 +56,6 @@ meter = ["meter-*"]
 
 #: The address of an honest party's route, as a level of a key in the control log.
 HONEST_ROUTE: Final = re.compile(rf"/read\.logical\.({CENTRE}|{'|'.join(METERS)})\.[\w.]+/")
-#: The key of the centre's own record of a rewind.
-CENTRE_REWIND: Final = re.compile(rf"durable/superseded/read\.logical\.{CENTRE}\.[\w.]+/{CENTRE}")
 
 #: By what was observed.
 Results = dict[str, Any]
@@ -79,7 +77,7 @@ class Plant:
         self._seen = defaultdict[str, set[tuple[str | None, int]]](set)
         #: the start of a window, in the time of the mesh
         self._start_s = self._start_ns = 0
-        #: whether the operator has rewound the shared consumer, and with it the centre's pipelines
+        #: whether the operator has rewound the shared consumer
         self.has_rewound = False
 
     async def start(self) -> None:
@@ -206,11 +204,12 @@ class Plant:
                 self.has_rewound |= "rewind" in command
 
     async def rewound(self) -> list[str]:
-        """Return the centre's consumers that have applied a command."""
+        """Return the honest consumers that have applied a command."""
         centre = self.mesh.node(CENTRE)
         assert centre is not None, "the centre has ended"
         tasks = (await centre.admin.query(CONSUMER_LIST, ListTasks())).tasks
-        return [task.name for task in tasks if task.node == CENTRE and task.progress.command.id]
+        honest = (task for task in tasks if task.node == CENTRE or task.name == SHARED_LINE)
+        return sorted({task.name for task in honest if task.progress.command.id})
 
     def records(self, attacker: list[str]) -> list[str]:
         """Return the keys in the control log of honest routes, and of honest objects without the attacker."""
@@ -221,7 +220,6 @@ class Plant:
             for key in control_of(hub).log.state.values
             if any(name in key for name in (CENTRE, *METERS, *CONSUMERS))
             and (HONEST_ROUTE.search(key) or not any(name in key for name in attacker))
-            and not (self.has_rewound and CENTRE_REWIND.fullmatch(key))
         ]
         return sorted(set(keys))
 

@@ -192,10 +192,7 @@ class Comparison:
 
     def _of_copy(self) -> Iterator[str]:
         """The link loses no event and stays within `offline_max`, so it justifies no taint."""
-        texts = list(self._from_home(COPY, consumer_name(len(self._plan.consumers) - 1)))
-        yield from texts
-        if texts and COPY not in self._outcome.rewound and self._plan.rewinds:
-            yield "has not reported that it needs a rewind"
+        return self._from_home(COPY, consumer_name(len(self._plan.consumers) - 1))
 
     def _of_bills(self) -> Iterator[str]:
         """Only the store knows the order between routes, so the oracle gives no prices."""

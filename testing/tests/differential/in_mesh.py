@@ -68,9 +68,9 @@ GRACE: Final = "30d"
 FINAL_S: Final = 300
 #: Seconds for which a result that is repeated can still appear.
 REPEAT_S: Final = 3
-#: Seconds in which a supersession crosses the links, if they are connected.
+#: Seconds in which a correction crosses the links, if they are connected.
 CROSSING_S: Final = 20
-#: The command in the advice for a consumer that has read superseded results, and the name of that consumer.
+#: The command in the advice for a consumer that cannot repair its results, and the name of that consumer.
 _REWIND: Final = re.compile(r"`meshfold (consumer rewind ([^\s`]+)[^`]*)`")
 
 
@@ -221,38 +221,38 @@ class _Run:
             for name in names:
                 site.launch(name)
             await site.command(f"consumer rewind {consumer} --since {to} --yes")
-            self._outcome.rewound.add(consumer)
 
     async def _finish_rewinds(self, crossing_s: int) -> None:
         """Wait for the rewinds of each site, in the direction of the links.
 
-        :param crossing_s: how long a supersession may take to reach the next site
+        :param crossing_s: how long the corrections may take to reach the next site
         """
-        #: by site, the consumer that reads the results of another site
-        readers = {self._field: ""}
-        readers.setdefault(self._mesh, consumer_name(1))
-        readers.setdefault(self._far, COPY)
-        for site, reader in readers.items() if self._plan.rewinds else ():
-            await self._wait_for_rewinds(site, reader, crossing_s if reader else 0)
+        for site in dict.fromkeys([self._field, self._mesh, self._far]) if self._plan.rewinds else ():
+            await self._wait_for_rewinds(site, 0 if site is self._field else crossing_s)
 
-    async def _wait_for_rewinds(self, site: SimulatedMesh, reader: str, quiet_s: int) -> None:
-        """Also rewind `reader` as `status` advises. A command has reached the other consumers by itself."""
+    async def _wait_for_rewinds(self, site: SimulatedMesh, quiet_s: int) -> None:
+        """Also run the rewinds that `status` names for the consumers downstream that no repair corrects."""
         active_s = site.elapsed_s
         deadline_s = active_s + quiet_s + FINAL_S
+        first = min(rewind.consumer for rewind in self._plan.rewinds)
+        downstream = [*map(consumer_name, range(first + 1, len(self._plan.consumers))), COPY]
+        followed: set[str] = set()
         while site.elapsed_s < deadline_s:
             await site.advance(max(REPEAT_S, quiet_s / 4))
             rows = (await site.command("consumer ls --json")).json["consumers"]
-            if any(row["pending"] or row["rewinding"] for row in rows):
+            if any(
+                row["pending"] or row["rewinding"] or row["counters"].get("repairs_pending") for row in rows
+            ):
                 active_s = site.elapsed_s
                 continue
-            problems = [problem for problem in (await site.status()).problems if "superseded" in problem]
-            commands = [command for command, name in _REWIND.findall(" ".join(problems)) if name == reader]
-            if commands:
-                await site.command(f"{commands[0]} --yes")
-                self._outcome.rewound.add(reader)
+            advised = _REWIND.findall(" ".join((await site.status()).warnings))
+            advised = [own for own in advised if own[1] in downstream and own[0] not in followed]
+            if advised:
+                command, _ = min(advised, key=lambda own: downstream.index(own[1]))
+                await site.command(f"{command} --yes")
+                followed.add(command)
                 active_s = site.elapsed_s
             elif site.elapsed_s >= active_s + quiet_s:
-                self._outcome.problems += problems
                 return
         self._outcome.problems.append(f"a rewind has not ended at {site.name}")
 

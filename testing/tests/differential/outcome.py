@@ -33,8 +33,6 @@ class Outcome:
     gaps: dict[str, list[ReportedGap]] = field(default_factory=dict[str, list[ReportedGap]])
     #: the consumers that have reported late events
     late: set[str] = field(default_factory=set[str])
-    #: the consumers that the test has rewound
-    rewound: set[str] = field(default_factory=set[str])
     #: when each final result of `PROMPT` has appeared
     appeared: dict[Row, int] = field(default_factory=dict[Row, int])
     #: the final results of `CLOSED` when its period was closed

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 #: Together they draw every stage and every loss.
 ENGINE_SEEDS = (*range(1, 41), 48, 51, 82)
 MESH_SEEDS = range(1, 31)
-#: With rewinds, its copy is behind two links, and has read results that are superseded later.
+#: With rewinds, its copy is behind two links, and has read results that are corrected later.
 LINK_SEED = 12
 #: By their options: the seeds that must fail, and only because of the bugs among the allowances.
 EXPECTED_FAILURES: dict[tuple[Option, ...], set[int]] = {

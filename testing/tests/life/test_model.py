@@ -214,11 +214,8 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "not handled: table, after a redrive": lambda history: give_up(
         history, RETRIES + 1, Command(16, TABLE, "redrive")
     ),
-    "not handled: totals, after a backward seek": lambda history: history.commands.append(
-        Command(100, TOTALS, "seek", is_confirmed=True)
-    ),
-    "not handled: totals, after a rewind": lambda history: history.commands.append(
-        Command(100, TOTALS, "rewind", is_confirmed=True)
+    "not handled: table, after a backward seek": lambda history: history.commands.append(
+        Command(100, TABLE, "seek", is_confirmed=True)
     ),
     "two results: totals, unmarked after a seek": lambda history: read_again(
         history, TOTALS, is_marked=False

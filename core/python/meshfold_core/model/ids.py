@@ -9,7 +9,7 @@ import struct
 
 from meshfold_core.errors import WiringError
 
-__all__ = ("event_id", "event_id_pattern", "parse_event_id")
+__all__ = ("event_id", "parse_event_id")
 
 _TEXT_LENGTH = 52
 
@@ -26,22 +26,6 @@ def event_id(producer: bytes, incarnation: bytes, route_tag: bytes, seq: int) ->
             f"{seq!r:.60} is not an event number", fix="use an int from 0 to 2^64 - 1"
         ) from None
     return base64.b32encode(raw).decode().rstrip("=").lower()
-
-
-def event_id_pattern(start: bytes, route_tag: bytes) -> str:
-    """Return a POSIX regular expression that matches the start of some event ids of a route.
-
-    :param start: their producer, and the first bytes of their incarnation
-    """
-    known = 8 * len(start)
-    first, last = (
-        base64.b32encode(start.ljust(16, fill) + route_tag).decode().lower() for fill in (b"\0", b"\xff")
-    )
-    alphabet = "abcdefghijklmnopqrstuvwxyz234567"
-    at = known // 5
-    choices = alphabet[alphabet.index(first[at]) : alphabet.index(last[at]) + 1]
-    # Each character has five bits. Those from 130 to 190 belong to the route alone.
-    return f"^{first[:at]}[{choices}].{{{25 - at}}}{first[26:38]}"
 
 
 def parse_event_id(text: str) -> tuple[bytes, bytes, bytes, int]:

@@ -16,10 +16,8 @@ from meshfold_core.record_codec import NEWEST_LEVEL
 
 __all__ = (
     "CollectsReadings",
-    "DeletesEvents",
     "Reading",
     "Readings",
-    "ReplacesEvents",
     "Secret",
     "Setup",
     "Sink",
@@ -383,53 +381,4 @@ class Sink(Protocol):
 
     async def close(self) -> None:
         """Disconnect. This is also called after an `open` that failed or was cancelled."""
-        ...
-
-
-@runtime_checkable
-class DeletesEvents(Protocol):
-    """A `Sink` that also has this method deletes the results that a rewind has superseded.
-
-    It is called when the rewind has ended, and the sink gets the recomputed results only after that. Other
-    sinks get the recomputed results in addition to the earlier ones.
-
-    >>> from meshfold.connectors import DeletesEvents, Postgres
-    >>> isinstance(Postgres("postgresql://plant@db.local/plant", table="means"), DeletesEvents)
-    True
-    """
-
-    async def delete(self, id_pattern: str, since_ns: int, device: str | None) -> int | None:
-        """Delete written events, or the earliest of them. It is not called during a `write`.
-
-        Return the time from which to continue, or None if none is left. The node repeats the call after any
-        error, so it must be idempotent.
-
-        :param id_pattern: a POSIX regular expression that matches the start of their `Event.id`
-        :param since_ns: their earliest event time, in ns since 1970. It can be as low as -2**63
-        :param device: for a route with placeholders, their `Event.device` or its leading names. It must be
-            compared, because another site could name the ids of any events
-        """
-        ...
-
-
-@runtime_checkable
-class ReplacesEvents(DeletesEvents, Protocol):
-    """A sink that deletes superseded results and writes the recomputed ones in one transaction.
-
-    After any error other than `Rejected`, the node closes the sink, which must roll the transaction back.
-    """
-
-    async def begin(self) -> None:
-        """Begin the transaction. Until `commit`, no effect of `delete` or `write` is visible or durable."""
-        ...
-
-    async def has_deleted(self) -> bool:
-        """Return whether the transaction has deleted anything.
-
-        The node also calls it every few seconds in which it has nothing to write, to keep it open.
-        """
-        ...
-
-    async def commit(self) -> None:
-        """End the transaction, and return once the external system has stored it durably."""
         ...

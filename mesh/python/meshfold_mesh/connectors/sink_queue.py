@@ -9,7 +9,6 @@ Invariants:
 """
 
 import asyncio
-import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -94,8 +93,6 @@ class SinkQueue:
         #: the number of unfinished events
         self.waiting = 0
         self._next_write_s = 0.0
-        #: The events that have arrived by this time do not wait for the `linger`.
-        self._hurried_s = -math.inf
         self._is_working = False
         self._is_stopping = False
         #: set when events are added or finished
@@ -119,11 +116,6 @@ class SinkQueue:
     def stop(self) -> None:
         """Start no more writes."""
         self._is_stopping = True
-        self._changed.set()
-
-    def hurry(self) -> None:
-        """Write the events that are queued now without waiting for their `linger`."""
-        self._hurried_s = self._scope.loop.time()
         self._changed.set()
 
     def flush(self) -> None:
@@ -190,8 +182,7 @@ class SinkQueue:
         try:
             while self._queue and not (self._is_stopping or self._shutdown.has_begun):
                 first = self._queue[0]
-                linger_s = self._spec.linger_s if first.arrived_s > self._hurried_s else 0.0
-                left_s = max(first.arrived_s + linger_s, self._next_write_s) - now()
+                left_s = max(first.arrived_s + self._spec.linger_s, self._next_write_s) - now()
                 if left_s > 0 and not first.spans and self.waiting < first.most:
                     self._changed.clear()
                     await wait_for_event(self._changed, max(left_s, 0.001))

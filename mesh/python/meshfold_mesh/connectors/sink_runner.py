@@ -12,24 +12,18 @@ Invariants:
 - A failed write counts as an attempt only if the peer is reachable immediately afterwards and has none of
   the events. A `ConfigError` never counts.
 - A sink that takes provisional results gets none that may be older than what it has already written.
-- A sink that can delete applies a finished rewind upstream at the start of a run; see `SinkRewinds`. It
-  deletes the superseded results before it records that, and reads none of them afterwards.
-- A **replacement** is one transaction of the peer, from these deletions until the sink has written all that
-  was stored before them. No checkpoint has its effects before it is committed, and any failure ends the run.
 - A sink without a schema of its own starts a new run before it decodes a batch that needs another schema.
 - Each `open` of the sink is followed by exactly one `close`. No message contains the sink's secrets.
 """
 
 import asyncio
 import contextlib
-import dataclasses
 import errno
-import os
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, Literal, NoReturn
+from typing import Any, Literal, NoReturn
 
 import msgspec
 
@@ -37,9 +31,8 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
-from meshfold_core.model.ids import event_id_pattern
 from meshfold_core.model.results import ResultKey, result_key
-from meshfold_core.ports.connectors import DeletesEvents, ReplacesEvents, Setup, Sink
+from meshfold_core.ports.connectors import Setup, Sink
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.connectors.client_names import ClientNames
 from meshfold_mesh.connectors.followed_schema import FollowedSchema, SchemalessRoute, reads_all_of
@@ -47,8 +40,6 @@ from meshfold_mesh.connectors.options import SinkOptions
 from meshfold_mesh.connectors.peer_offset import PeerOffset, PeerOffsetWriter, digest_of
 from meshfold_mesh.connectors.runner import BACKOFF, CLOSE_S, OPEN_S, is_cancelled
 from meshfold_mesh.connectors.sink_queue import EventRun, SinkQueue
-from meshfold_mesh.connectors.sink_rewinds import SinkRewinds
-from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.handlers.handler_inputs import ReadBatch, StoredTicket
@@ -57,39 +48,13 @@ from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import ReaderOffset
-from meshfold_mesh.durable.position import CLOCK_SKEW_NS
-from meshfold_mesh.durable.supersessions import KnownSupersessions, state_of, supersession_of
-from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, PendingCommand, TaskProgress
+from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, TaskProgress
 from meshfold_mesh.protocol.report import ConnectorRow
-from meshfold_mesh.protocol.supersessions import Supersession
 
 __all__ = ("SinkDefinition",)
 
 _OpenSpan = Callable[[], contextlib.AbstractContextManager[object]]
-
-#: Seconds between two calls that keep the transaction of a replacement open while it has nothing to write.
-KEEP_OPEN_S: Final = 3.0
-#: Seconds after which a replacement that cannot read from the store is rolled back.
-STALLED_S: Final = 15.0
-
-
-@dataclasses.dataclass
-class _Replacement:
-    """An open transaction of the peer. Seconds are by the clock of the event loop."""
-
-    sink: ReplacesEvents
-    #: the offset before it
-    start: ReaderOffset | None
-    began_s: float
-    began_ns: int
-    #: when it has last read something, and when it has last kept the transaction open
-    read_s: float
-    called_s: float
-    #: the digest of the offset that the peer gets with it
-    peer_digest: bytes
-    has_decoded: bool = False
 
 
 class SinkDefinition(HandlerDefinition):
@@ -116,9 +81,6 @@ class SinkDefinition(HandlerDefinition):
         self.worked_ms: int | None = None
         is_schemaless = isinstance(options.route, SchemalessRoute)
         self.schema = FollowedSchema(options.consumer.name, options.route) if is_schemaless else None
-        self.rewinds = SinkRewinds()
-        #: The pauses after failed attempts to apply a rewind, each of which ends a run.
-        self.rewind_pauses = BACKOFF.delays()
 
     @contextlib.asynccontextmanager
     async def open(self, context: RunContext, checkpoints: Checkpoints) -> AsyncGenerator[HandlerRunner]:
@@ -248,13 +210,6 @@ class _SinkConnection:
             for identity, reason in outcomes.items()
         }
 
-    async def call[T](self, call: Awaitable[T]) -> T:
-        """Await another method of the sink.
-
-        :raises OSError: if it fails
-        """
-        return await self._attempt(call, self._task.timeout_s)
-
     async def _attempt[T](
         self,
         call: Awaitable[T],
@@ -314,39 +269,20 @@ class SinkRunner(HandlerRunner):
         self._has_redriven = False
         #: until then, the peer may already have a later update of a provisional result
         self._has_caught_up = False
-        #: whether the peer lacks superseded results whose successors it has yet to read
-        self._has_deleted = False
         #: the last updates of those results, which wait for that
         self._held: dict[ResultKey, tuple[Event[Any], StoredTicket]] = {}
-        self._deleter = task.sink if isinstance(task.sink, DeletesEvents) else None
-        self._clock = context.me.clock
-        self._now_s = scope.loop.time
-        #: the `KnownSupersessions.version` of the finished rewinds that it has compared with the applied ones
-        self._version = 0
-        self._released = task.rewinds.released
-        self._replacement: _Replacement | None = None
-        #: lets each run ask the voters about the same state again
-        self._run_id = os.urandom(8)
         super().__init__(context, scope, task, checkpoints, has_survived=True)
         if task.schema is not None:
             self._inputs.before_decoding = partial(self._follow_schema, context, task.schema)
-        if self._deleter is not None and not task.route.local:
-            self._inputs.defers = self._defers
 
     async def _follow_schema(self, context: RunContext, followed: FollowedSchema, batch: Batch) -> None:
         """End the run if a batch needs another schema. The next run reads all open events again."""
-        replacement = self._replacement
         if not await followed.follow(context, batch):
-            if replacement is not None:
-                replacement.has_decoded = True
             return
         calls = self._calls
         if not reads_all_of((await followed.find(context)).schema, self._task.route.schema):
             self._release_held()
             await poll_until(lambda: not (calls.waiting or calls.is_calling))
-            if replacement is not None and replacement.has_decoded:
-                # No run can read the events of both schemas, so a rollback would be repeated for ever.
-                await self._commit_replacement(replacement)
         await self._stop_calls()
         self._state.head.exact = not (self._inputs.redelivers or calls.is_calling or calls.is_retrying)
         await self._state.commit()
@@ -381,10 +317,6 @@ class SinkRunner(HandlerRunner):
             if digest_of(stored) != head.peer_digest and not is_overruled:
                 self._inputs.move_to(offset, exact=True)
                 self._remove_letters(self.dead.find(() if peer is None else peer.redriven))
-                if self._deleter is not None:
-                    # The peer may have been restored from a backup.
-                    self._task.rewinds.finished.learn(self.commands.supersessions.records)
-                    self.commands.supersessions.records = {}
             head.peer_digest = digest_of(stored)
             self._state.is_offset_stored_elsewhere = True
         head.overrules_until_ns = 0
@@ -392,174 +324,21 @@ class SinkRunner(HandlerRunner):
         await self._state.commit()
         if self.definition.options.start.kind == "first":
             self._has_started.set()
-        if self._deleter is not None:
-            await self._apply_rewinds(self._deleter)
         await super()._read_all()
-
-    # Rewinds upstream
-
-    def learn_rewinds(self, answer: PendingCommand, asked_s: float) -> None:
-        """See `TaskRunner.learn_rewinds`."""
-        if self._deleter is None:
-            return
-        self._task.rewinds.learn(answer, asked_s)
-        if answer.recomputing and self._inputs.progress.has_deferred:
-            self._connection.problems.report(
-                "rewind",
-                f"it keeps the earlier results of {parse_address(min(answer.recomputing)).short}, and writes"
-                " the new ones when their rewind has ended",
-                fix="wait, or start the pipeline or the link if it is stopped",
-                severity="warning",
-            )
-        else:
-            self._connection.problems.clear("rewind")
-
-    def _defers(self, batch: Batch, events: Sequence[Event[Any]]) -> bool:
-        state = state_of(batch)
-        is_applied = supersession_of(batch, self._inputs.supersessions.records) is not None
-        if is_applied or (batch.route.address, state) in self._released:
-            return False
-        if is_deferred := self._task.rewinds.defers(batch, events, self._supersessions, self._now_s()):
-            self.request_report(self._run_id + state)
-        return is_deferred
-
-    def _has_unapplied(self, known: KnownSupersessions) -> bool:
-        return any(self.commands.supersessions.unapplied(self.definition.inputs, known))
-
-    def _must_read_deferred(self) -> bool:
-        """Return whether a rewind has finished, or deferred events have turned out not to be of one."""
-        rewinds = self._task.rewinds
-        if self._released is not rewinds.released:
-            if self._inputs.progress.has_deferred:
-                return True
-            self._released = rewinds.released
-        has_changed = self._version != rewinds.finished.version
-        self._version = rewinds.finished.version
-        return has_changed and self._has_unapplied(rewinds.finished)
-
-    def can_apply(self, command: ConsumerCommand, received_s: float) -> bool:
-        """The command of a rewind upstream stays pending until the peer has the recomputed results."""
-        return not (command.is_downstream and self._has_unapplied(self._task.rewinds.finished))
-
-    async def _apply_rewinds(self, sink: DeletesEvents) -> None:
-        """Delete the results that finished rewinds have superseded. That may begin a replacement."""
-        route = self.definition.route
-        applied = self.commands.supersessions
-        applied.inputs = [route.address]
-        if self._has_unapplied(self._supersessions):
-            self.request_report(self._run_id)
-        finished = self._task.rewinds.finished
-        finished.learn(applied.records)
-        self._version = finished.version
-        records = finished.of(route)
-        self._inputs.supersessions = AppliedSupersessions(applied.inputs, records)
-        superseded = [
-            (parse_address(address), name, record.superseded_ns)
-            for address, states in records.items()
-            for name, record in states.items()
-            if record.superseded_ns < applied.records.get(address, {}).get(name, Supersession()).superseded_ns
-        ]
-        replacer = sink if superseded and isinstance(sink, ReplacesEvents) else None
-        if replacer is not None:
-            await self._call(replacer.begin())
-        for address, name, since_ns in superseded:
-            pattern = event_id_pattern(name, address.home_tag)
-            next_ns: int | None = since_ns
-            while next_ns is not None:
-                next_ns = await self._call(sink.delete(pattern, next_ns, route.addr.device_of(address)))
-        if replacer is not None:
-            if await self._call(replacer.has_deleted()):
-                self._begin_replacement(replacer)
-                return
-            await self._call(replacer.commit())
-        self._has_deleted = bool(superseded)
-        self._record_rewinds()
-
-    def _begin_replacement(self, sink: ReplacesEvents) -> None:
-        start = self._inputs.found_offset()
-        now_s = self._now_s()
-        self._replacement = _Replacement(
-            sink,
-            start=None if start is None else start.copy(),
-            began_s=now_s,
-            began_ns=self._clock.physical.now()[0],
-            read_s=now_s,
-            called_s=now_s,
-            peer_digest=self._state.head.peer_digest,
-        )
-
-    async def _continue_replacement(self, replacement: _Replacement) -> None:
-        """Commit it if all recomputed results have been read. They were stored before it began."""
-        inputs = self._inputs
-        until_s = None if inputs.log_reader is None else inputs.log_reader.read_until_s
-        has_caught_up = until_s is not None and until_s >= replacement.began_s
-        if has_caught_up or inputs.last_entry.time_ns > replacement.began_ns + CLOCK_SKEW_NS:
-            await self._commit_replacement(replacement)
-        elif self._now_s() > replacement.read_s + STALLED_S:
-            # The next attempt waits for a response of the voters.
-            self._task.rewinds.finished = KnownSupersessions()
-            await self._continue_from_peer()
-        elif not self._calls.waiting and self._now_s() > replacement.called_s + KEEP_OPEN_S:
-            await self._call(replacement.sink.has_deleted())
-            replacement.called_s = self._now_s()
-
-    async def _commit_replacement(self, replacement: _Replacement) -> None:
-        while self._calls.waiting:
-            self._has_room.clear()
-            await self._has_room.wait()
-        await self._call(replacement.sink.commit())
-        self._replacement = None
-        self._state.head.peer_digest = replacement.peer_digest
-        self._record_rewinds()
-        self._deliver_again(list(self.dead.redriven()))
-
-    def _record_rewinds(self) -> None:
-        self.commands.supersessions.records = self._inputs.supersessions.records
-        self._task.rewind_pauses = BACKOFF.delays()
-        self._state.changed.set()
-
-    async def _call[T](self, call: Awaitable[T]) -> T:
-        try:
-            return await self._connection.call(call)
-        except OSError:
-            await self._roll_back()
-
-    async def _roll_back(self) -> NoReturn:
-        """Leave the rewinds to the next run, because the connection has failed."""
-        await self._connection.close()
-        await asyncio.sleep(next(self._task.rewind_pauses))
-        await self._continue_from_peer()
-
-    def _offset_to_save(self) -> ReaderOffset | None:
-        return super()._offset_to_save() if self._replacement is None else self._replacement.start
-
-    def _deliver_again(self, letters: Sequence[DeadLetterRecord]) -> None:
-        """A rollback would lose a dead letter that a checkpoint has removed."""
-        if self._replacement is None:
-            super()._deliver_again(letters)
 
     async def drain(self) -> None:
         """See `TaskRunner.drain`. A batch that is not full is written without waiting for its `linger`."""
-        if self._replacement is None and self._task.phase == "connected":
+        if self._task.phase == "connected":
             self._queue.flush()
         await super().drain()
-
-    async def _stop(self, timeout_s: float | None = None) -> None:
-        await super()._stop(timeout_s)
-        if self._replacement is not None:
-            self._inputs.move_to(self._replacement.start, exact=not self._inputs.redelivers)
-            self._replacement = None
-
-    def _apply_supersessions(self) -> None:
-        if self._deleter is None:
-            super()._apply_supersessions()
 
     # Writing
 
     def progress(self, offset: ReaderOffset) -> TaskProgress:
         """See `TaskRunner.progress`."""
         progress = super().progress(offset)
-        return progress if self._deleter is None else msgspec.structs.replace(progress, limitation=None)
+        is_deleting = getattr(self._task.sink, "corrections", False)
+        return msgspec.structs.replace(progress, limitation=None) if is_deleting else progress
 
     @property
     def _redrives_provisional(self) -> bool:
@@ -569,20 +348,7 @@ class SinkRunner(HandlerRunner):
         if self._inputs.caught_up:
             self._has_caught_up = True
             self._release_held()
-            if self._has_deleted:
-                self._has_deleted = False
-                self._queue.hurry()
-        if self._replacement is not None:
-            await self._continue_replacement(self._replacement)
-        if self._replacement is None and self._must_read_deferred():
-            await self._stop_calls()
-            await self._state.commit()
-            await self._continue_from_peer()
-        before = self._inputs.last_entry
-        read = await super()._next()
-        if self._replacement is not None and (read is not None or self._inputs.last_entry != before):
-            self._replacement.read_s = self._now_s()
-        return read
+        return await super()._next()
 
     def _deliver(self, events: list[Event[Any]], read: ReadBatch) -> None:
         if not (self._held or (self._task.spec.provisional and any(map(attrgetter("provisional"), events)))):
@@ -629,7 +395,7 @@ class SinkRunner(HandlerRunner):
 
     async def _try_write(self) -> bool:
         """Write the events that the queue has taken. Return False to repeat that, without an attempt."""
-        if self._replacement is None and getattr(self._task.sink, "is_disconnected", False):
+        if getattr(self._task.sink, "is_disconnected", False):
             await self._reopen()
         taken = self._queue.taken
         events = [event for run in taken for event in run.events]
@@ -641,7 +407,7 @@ class SinkRunner(HandlerRunner):
         offset = self._offset_after_call(redriven)
         if not await self._deliver_to_peer(events, offset):
             return False
-        (self._replacement or state.head).peer_digest = self._peer_offsets.written()
+        state.head.peer_digest = self._peer_offsets.written()
         outcomes = self._connection.take_outcomes()
         rejections = {identity: reason for identity, reason in outcomes.items() if reason is not None}
         if rejections:
@@ -664,8 +430,6 @@ class SinkRunner(HandlerRunner):
                 self._task.tally["rejected"] += len(events) - len(outcomes) == 1
                 raise
             except OSError:
-                if self._replacement is not None:
-                    await self._roll_back()
                 has_progressed = bool(self._settle())
                 stored, was_up = await self._connection.connect()
                 if stored is not None and digest_of(stored) != state.head.peer_digest:

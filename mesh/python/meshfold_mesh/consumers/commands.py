@@ -13,18 +13,23 @@ import msgspec
 
 from meshfold_core.model.route import Route
 from meshfold_core.record_codec import NEWEST_LEVEL, EarlierShape, VersionedCodec
-from meshfold_mesh.consumers.applied_supersessions import AppliedSupersessions
 from meshfold_mesh.consumers.gap_records import GapRecords, GapRecordsOfLevel3
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.disk.local_rows import outbox_name
 from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
+from meshfold_mesh.protocol.supersessions import Supersessions
 
 __all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")
 
 _PART: Final = "commands"
 #: Maximum number of seeks to an event time that a task has not caught up with. The oldest is dropped.
 SKIP_RULES_MAX: Final = 8
+
+
+class _UnusedSupersessions(msgspec.Struct, array_like=True):
+    inputs: list[str] = []
+    records: Supersessions = {}
 
 
 class AppliedCommands(msgspec.Struct, array_like=True):
@@ -36,7 +41,7 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     letters: ChangedDeadLetters = ChangedDeadLetters()
     #: They apply until the task has caught up.
     skip_rules: list[SkipRule] = []
-    supersessions: AppliedSupersessions = msgspec.field(default_factory=AppliedSupersessions)
+    supersessions: _UnusedSupersessions = msgspec.field(default_factory=_UnusedSupersessions)
     #: A rewind or an operator removes them.
     gaps: GapRecords = msgspec.field(default_factory=GapRecords)
 
@@ -48,20 +53,17 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     @property
     def parts(self) -> dict[str, bytes]:
         """Its contribution to the next checkpoint."""
-        is_used = self.seek.id or self.request or self.skip_rules or self.supersessions.inputs
+        is_used = self.seek.id or self.request or self.skip_rules
         return {_PART: _APPLIED.encode(self, NEWEST_LEVEL)} if is_used or self.gaps != GapRecords() else {}
 
     @classmethod
     def inherited(cls, checkpoints: Sequence[Mapping[str, bytes]]) -> AppliedCommands:
-        """Return the unfinished seeks, supersessions and gaps that a new partition gets from the old ones."""
+        """Return the unfinished seeks and the gaps that a new partition gets from the old ones."""
         old = list(map(cls.of, checkpoints))
         rules = [rule for commands in old for rule in commands.skip_rules]
         # Of the rules of one seek, that of the slowest partition is safe for all keys.
         rules.sort(key=lambda rule: -rule.offset.stream_offset.time_ns)
         inherited = cls(skip_rules=list({(rule.before_ns, rule.is_counted): rule for rule in rules}.values()))
-        if applied := [commands.supersessions for commands in old if commands.supersessions.inputs]:
-            # One partition that has read superseded results is enough for the consumer to need a rewind.
-            inherited.supersessions = min(applied, key=lambda own: sum(map(len, own.records.values())))
         inherited.gaps.include(commands.gaps for commands in old)
         return inherited
 
@@ -102,7 +104,7 @@ class _AppliedOfLevel3(msgspec.Struct, array_like=True):
     request: str = ""
     letters: ChangedDeadLetters = ChangedDeadLetters()
     skip_rules: list[SkipRule] = []
-    supersessions: AppliedSupersessions = msgspec.field(default_factory=AppliedSupersessions)
+    supersessions: _UnusedSupersessions = msgspec.field(default_factory=_UnusedSupersessions)
     gaps: GapRecordsOfLevel3 = msgspec.field(default_factory=GapRecordsOfLevel3)
 
     def upgraded(self) -> AppliedCommands:

@@ -217,12 +217,12 @@ class DeadLetters:
         if self._rewind_ns:
             # It pauses only if a redrive can make room.
             return self._failed_bytes >= self._bytes_max and any(
-                self._is_current(letter) and not letter.producer
-                for letter in reversed(self._letters.values())
+                self.is_current(letter) and not letter.producer for letter in reversed(self._letters.values())
             )
         return self._failed >= DEAD_MAX or self._failed_bytes >= self._bytes_max
 
-    def _is_current(self, letter: DeadLetterRecord) -> bool:
+    def is_current(self, letter: DeadLetterRecord) -> bool:
+        """Return whether a letter is from the present rewind, if this run is one."""
         return self._rewind_ns in (0, letter.rewind_ns)
 
     @property
@@ -441,7 +441,7 @@ class DeadLetters:
 
     def redriven(self) -> Iterator[DeadLetterRecord]:
         """Yield the dead letters that are due for redelivery. Do not modify the store while iterating."""
-        return filter(self._is_current, map(self._letters.__getitem__, self._redriven))
+        return filter(self.is_current, map(self._letters.__getitem__, self._redriven))
 
     def remove(self, letters: Iterable[DeadLetterRecord], removal: Removal = "redriven") -> None:
         """Remove letters, unless they are gone."""

@@ -35,8 +35,9 @@ _OF_KEY: Final = b" of a key"
 #: A stage finds these gaps when it gets the events, too late for their results.
 LATE: Final = ("late", "late_version")
 
-#: Why a result stays wrong: its input is gone, its period is closed, or an earlier version has computed it.
-type Uncorrected = Literal["kept", "closed", "redeployed"]
+#: Why a result stays wrong: its input is gone, its period is closed, an earlier version has computed it, or
+#: the format level has no corrections.
+type Uncorrected = Literal["kept", "closed", "redeployed", "level"]
 #: `stored`: the task has read the events, but too late for their results. `missing`: it has not got them.
 #: `repeated`: a rewind, here or upstream, has found the gap in events that the task had already read.
 Finding = Literal["stored", "missing", "repeated"]
@@ -297,49 +298,34 @@ class GapRecords(msgspec.Struct, array_like=True):
                     merged = self.records[name] = record
                 merged.include(record)
 
-    def recompute(self, since_ns: int, *, has_predecessors: bool = False) -> None:
+    def recompute(self, since_ns: int, retained_ns: int = 0, expired_ns: int = 0) -> None:
         """Record that the results from an event time on are computed again. The replay finds what remains.
 
-        :param has_predecessors: late events then stay until `keep_result` or `remove_late`
+        :param retained_ns: earlier results may depend on expired input, and then stay as they are
+        :param expired_ns: when the newest such input was stored. Later late events stay until `remove_late`
         """
+        first_ns = max(since_ns, retained_ns)
         for name, record in list(self.records.items()):
-            is_pending = has_predecessors and record.is_late and record.since_ns >= since_ns
-            if record.state == "accepted" or is_pending or (record.cause, record.state) == (DENIED, "open"):
+            if record.state == "accepted" or (record.cause, record.state) == (DENIED, "open"):
                 continue
-            if record.since_ns >= since_ns or record.cause == DENIED:
+            if record.since_ns >= first_ns or record.cause == DENIED:
                 del self.records[name]
-            record.until_ns = min(record.until_ns, since_ns - 1)
-
-    def keep_late(self, since_ns: int, until_ns: int, expired_ns: int) -> list[tuple[int, int]]:
-        """Record that a rewind keeps the results between two times, and return the times of late events.
-
-        It can still publish their windows that have no result, unless they have expired, too.
-        """
-        remaining = [own for own in self._in_state("filled") if since_ns <= own.until_ns < until_ns]
-        late = [own for own in remaining if own.cause == "late"]
-        for record in remaining:
-            if record.cause != "late" or record.seen_ns <= expired_ns:
+            record.until_ns = min(record.until_ns, first_ns - 1)
+            is_stored = record.is_late and record.seen_ns > expired_ns
+            if record.state == "filled" and since_ns <= record.until_ns and not is_stored:
                 record.cause = _KEPT
                 record.state = "open"
-        return [(record.since_ns, record.until_ns) for record in late]
 
-    def remove_late(self, since_ns: int, until_ns: int) -> None:
-        """Stop reporting the late events from one time to before another."""
+    def has_late(self, first_ns: int, last_ns: int) -> bool:
+        """Return whether it reports late events between two times."""
+        late = (own for own in self.records.values() if own.is_late)
+        return any(own.since_ns <= last_ns and first_ns <= own.until_ns for own in late)
+
+    def remove_late(self, since_ns: int) -> None:
+        """Stop reporting the late events from a time on."""
         for name, own in list(self.records.items()):
-            if own.is_late and since_ns <= own.since_ns and own.until_ns < until_ns:
+            if own.is_late and since_ns <= own.since_ns and own.until_ns < END_OF_TIME_NS:
                 del self.records[name]
-
-    def keep_result(self, device: str, first_ns: int, last_ns: int) -> None:
-        """Record that a rewind cannot replace the result of a window, because a predecessor has stored it."""
-        for own in self.records.values():
-            if (
-                own.is_late
-                and own.since_ns <= last_ns
-                and first_ns <= own.until_ns
-                and own.applies_to(device)
-            ):
-                own.cause = "predecessor"
-                own.state = "open"
 
     def add_kept(
         self, route: str, device: str, times_ns: tuple[int, int], now_ns: int, cause: Uncorrected = _KEPT
@@ -384,6 +370,11 @@ class GapRecords(msgspec.Struct, array_like=True):
             for name, own in self.records.items()
             if not name.endswith(_OF_KEY) and is_unstored(own.cause, own.since_ns) and own.state != "filled"
         ]
+
+    def lost_since_ns(self, is_selected: Callable[[str], bool]) -> int | None:
+        """Return the time of the first lost event of some routes, if there is one."""
+        lost = (own for own in self.records.values() if own.cause == "lost" and own.state != "filled")
+        return min((own.since_ns for own in lost if own.route and is_selected(own.route)), default=None)
 
     def accept(self, is_selected: Callable[[str], bool]) -> bool:
         """Stop reporting the gaps on some routes. Return whether there were any."""

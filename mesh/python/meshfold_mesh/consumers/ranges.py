@@ -5,7 +5,17 @@ from typing import Any, Final, Literal, NamedTuple
 
 from meshfold_native import Event, Gap, split_key
 
-__all__ = ("ALL_KEYS", "FIRST_NS", "LAST_NS", "FinalTimes", "Keys", "Range", "joined_key", "key_text")
+__all__ = (
+    "ALL_KEYS",
+    "FIRST_NS",
+    "LAST_NS",
+    "FinalTimes",
+    "Keys",
+    "Range",
+    "joined_key",
+    "key_text",
+    "span_of",
+)
 
 #: The times that stand for no limit.
 FIRST_NS: Final = -(2**63)
@@ -23,6 +33,11 @@ def joined_key(device: str | None, key: str | None) -> str | None:
 def key_text(event: Event[Any]) -> str | None:
     """Return that of an event."""
     return joined_key(event.device, event.key)
+
+
+def span_of(event: Event[Any]) -> tuple[int, int]:
+    """Return the first and the last time of a result's window, as far as they are known."""
+    return event.time if event.window_start is None else event.window_start, event.time
 
 
 class Keys(NamedTuple):

@@ -22,6 +22,7 @@ from meshfold_mesh.protocol.consumers import (
     SECOND_NODE,
     TASK_PROGRESS,
     ConsumerCommand,
+    PendingCommand,
     RegisterTask,
 )
 from meshfold_mesh.rpc.voter_client import TRANSIENT
@@ -34,13 +35,8 @@ REPORT_S: Final = 60.0
 QUIET_REPORT_S: Final = 600.0
 #: Seconds after the first report of a run, which is from before its first event, and after a failure.
 SOON_S: Final = 5.0
-#: The range of the seconds between two queries for a command that waits for a rewind upstream.
-UPSTREAM_S_MIN: Final = 0.5
-UPSTREAM_S_MAX: Final = 30.0
 #: Seconds between two checks whether a task has read what it needs for a command.
 APPLY_POLL_S: Final = 0.1
-#: The reasons for a report that are remembered, so that each causes only one.
-REASONS_MAX: Final = 4096
 #: Seconds that a start or an end waits for the voters.
 WAIT_S: Final = 0.5
 
@@ -65,14 +61,11 @@ class Registration:
         self._has_command = asyncio.Event()
         #: when it came, by the clock of the event loop
         self._received_s = 0.0
-        #: since when a command or a sink waits for a rewind upstream, by the clock of the event loop
-        self._awaits_upstream_since: float | None = None
         self._is_due = asyncio.Event()
-        self._reasons: set[bytes] = set()
         #: why the voters do not let the task run on this node
         self._refusal: WiringError | None = None
-        #: see `PendingCommand.closed_ns`; None until the voters have responded
-        self._closed_ns: int | None = None
+        #: the last response of the voters
+        self._answer: PendingCommand | None = None
         #: The newest resume point whose results the broker has, and a later one with the check for that.
         self._resume = b""
         self._next_resume: tuple[bytes, Callable[[], bool]] | None = None
@@ -84,59 +77,41 @@ class Registration:
         :raises MeshfoldError: after that, the errors of `report`
         """
         self._runner = runner
-        runner.request_report = self._request_report
+        runner.request_report = self._is_due.set
         if self._refusal is not None:
             await self.report()
         is_pending = self.command is not None and self.command.id != runner.commands.seek.id
         if self._context.me.context.standalone:
             self._token = runner.checkpoints.token
-            self._closed_ns = 0
+            self._answer = PendingCommand(None)
         elif is_pending or self._token != runner.checkpoints.token:
             self._token = runner.checkpoints.token
             # Another node may have applied this command and later ones, or it may have been cancelled.
             self.command = None
-            self._reported = self._closed_ns = None
+            self._reported = self._answer = None
             self._was_answered.clear()
             if self._job is not None:
                 self._job.cancel()
             self._job = self._scope.spawn("reporting to the voters", self._report_regularly())
             await wait_for_event(self._was_answered, WAIT_S)
         elif self.command is not None:
-            # The voters learn from the report which results the command has superseded.
+            # The voters learn from the report that the command is applied.
             self._is_due.set()
-            if runner.progress(runner.saved_offset()).is_recomputing:
-                # Their statement for other sites has to precede the recomputed results.
-                await self.report_promptly()
         elif runner.checkpoints.has_retired_runners:
             # Such a node may have replaced the record, or added those of other tasks.
             self._is_due.set()
         self._require_admitted()
-        self._check_inputs()
-        if self._closed_ns is not None:
-            runner.learn_closed(self._closed_ns)
+        if self._answer is not None:
+            runner.learn(self._answer)
 
     def _require_admitted(self) -> None:
         if self._refusal is not None:
             raise self._refusal.with_traceback(None)
 
-    def _request_report(self, reason: bytes) -> None:
-        if reason not in self._reasons:
-            if len(self._reasons) >= REASONS_MAX:
-                self._reasons.clear()
-            self._reasons.add(reason)
-            self._is_due.set()
-
-    def _check_inputs(self) -> None:
-        if self._runner is not None:
-            is_backward = self.command is not None and not self.command.is_forward
-            self._runner.check_inputs(will_rewind=is_backward or self._awaits_upstream_since is not None)
-
     def end(self) -> None:
         """Record that the run has ended."""
         self._final = self._request()
         self._runner = None
-        if self._final is not None:
-            self._report_superseded(self._final, is_superseded=False)
 
     async def apply_commands(self, runner: TaskRunner) -> NoReturn:
         """Apply each command to a run exactly once, until it is cancelled or refused as in `begin`."""
@@ -199,7 +174,7 @@ class Registration:
         while True:
             outages = policy_sync.outages
             request = self._request()
-            is_due = self._is_due.is_set() or self._awaits_upstream_since is not None
+            is_due = self._is_due.is_set()
             self._is_due.clear()
             if request is not None and (
                 request != self._reported or (self._runner and (is_due or quiet_s >= QUIET_REPORT_S))
@@ -216,12 +191,9 @@ class Registration:
             if self.command is not None:
                 # The voters reject further commands until they learn that this one was applied.
                 pause_s = SOON_S
-            if (since := self._awaits_upstream_since) is not None:
-                pause_s = min(UPSTREAM_S_MIN + (self._scope.loop.time() - since) / 10, UPSTREAM_S_MAX)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await first_of(policy_sync.wait_for_recovery(outages), self._is_due.wait())
-                    await asyncio.sleep(UPSTREAM_S_MIN * (is_due and self._is_due.is_set()))
             # The notice of a command may have been lost in an outage.
             quiet_s += pause_s if policy_sync.outages == outages else QUIET_REPORT_S
             pause_s = max(REPORT_S, self._context.me.reporting.query_s)
@@ -231,7 +203,6 @@ class Registration:
         async with self._reporting:
             if (request := self._request()) is None:
                 return
-            asked_s = self._scope.loop.time()
             try:
                 answer = await self._context.voters.ask(CONSUMER_REGISTER, request)
             except WiringError as error:
@@ -244,7 +215,6 @@ class Registration:
                 return
             self._refusal = None
             self._reported = request
-            self._context.log.supersessions.learn(answer.supersessions)
             if request.token == self._token:
                 if answer.command is None or self.command is None or answer.command.id != self.command.id:
                     self.command = answer.command
@@ -252,30 +222,11 @@ class Registration:
                 else:
                     # More input may have expired, but the task need not read more of it.
                     self.command = msgspec.structs.replace(answer.command, end_ns=self.command.end_ns)
-                if not (answer.awaits_upstream or answer.recomputing):
-                    self._awaits_upstream_since = None
-                elif self._awaits_upstream_since is None:
-                    self._awaits_upstream_since = self._scope.loop.time()
-                    self._is_due.set()
-                self._check_inputs()
-                self._closed_ns = answer.closed_ns
+                self._answer = answer
                 if self._runner is not None:
-                    self._runner.learn_closed(answer.closed_ns)
-                    self._runner.learn_rewinds(answer, asked_s)
+                    self._runner.learn(answer)
                 self._has_command.set()
                 self._was_answered.set()
-                self._report_superseded(request, is_superseded=answer.is_superseded)
-
-    def _report_superseded(self, request: RegisterTask, *, is_superseded: bool) -> None:
-        subject = f"results of {request.task}"
-        if is_superseded and self._runner is not None:
-            self._scope.report(
-                subject,
-                f"readers skip the results of the consumer {request.name}, because a retired node may have"
-                f" damaged its checkpoint; to repair it: `meshfold consumer rewind {request.name}`",
-            )
-        else:
-            self._scope.clear(subject)
 
     async def report_promptly(self) -> None:
         """Report a change, such as the task's final offset, if the voters respond promptly."""

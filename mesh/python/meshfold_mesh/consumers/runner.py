@@ -57,12 +57,18 @@ __all__ = (
     "RunContext",
     "TaskDefinition",
     "TaskRunner",
+    "WithdrawResults",
     "continued_nodes",
+    "has_unreplayable_predecessor",
     "producer_shares",
     "task_producers",
 )
 
 AskReader = Callable[[str, OffsetQuery], Awaitable[ReadOffset | None]]
+
+
+#: See `Corrector.withdraw_results`.
+type WithdrawResults = Callable[[Route[Any], Sequence[Event[Any]]], Awaitable[None]]
 
 
 class RunContext(NamedTuple):
@@ -76,6 +82,7 @@ class RunContext(NamedTuple):
     scheduler: FairScheduler
     #: Queries a node by name for how far it has read. It returns None if there is no response.
     ask_reader: AskReader
+    withdraw_results: WithdrawResults
     #: The scope in which the tasks report their problems.
     scope: Scope
     #: returns the last reported counters of another task of the consumer
@@ -226,8 +233,8 @@ class TaskRunner(ABC):
     #: Whether events have side effects before their checkpoint. If so, `flush` is also called before just
     #: this task moves to another node.
     has_effects = False
-    #: Call it to have the voters queried soon, once for each value. `Registration` sets it.
-    request_report: Callable[[bytes], object] = len
+    #: Call it to have the voters queried soon. `Registration` sets it.
+    request_report: Callable[[], object] = int
 
     @property
     def graph(self) -> Graph | None:
@@ -309,26 +316,12 @@ class TaskRunner(ABC):
         If it is started before `run`, no event is processed before it.
         """
 
-    def check_inputs(self, *, will_rewind: bool) -> None:
-        """Report a problem if it has read results that a rewind has superseded since.
-
-        :param will_rewind: whether a pending command corrects that
-        """
-        return
-
-    def learn_rewinds(self, answer: PendingCommand, asked_s: float) -> None:
-        """Take what the voters have said about the rewinds of its inputs.
-
-        :param asked_s: when the query was sent, by the clock of the event loop
-        """
-        return
-
-    def learn_closed(self, closed_ns: int) -> None:
-        """Take the time before which an operator has closed its results. It is 0 if none has."""
+    def learn(self, answer: PendingCommand) -> None:
+        """Take what the voters know about its results."""
         return
 
     async def differences(self, asked: ListDifferences) -> DifferencePage:
-        """Return the next differences in its closed period, or none if that takes some more seconds.
+        """Return the next differences of its results, or none if that takes some more seconds.
 
         :raises WiringError: if it has no results, or is rebuilding its state
         :raises MeshfoldError: the same as for `Node.history`
@@ -438,6 +431,11 @@ def _expired_ns(route: Route[Any], now_ns: int) -> int:
 def continued_nodes(context: RunContext, inputs: Sequence[Route[Any]]) -> list[bytes]:
     """Return the tags of the predecessors whose results a task can compute again from its inputs."""
     return [] if any(route.local for route in inputs) else replaced_tags(context.me.identity)
+
+
+def has_unreplayable_predecessor(context: RunContext, inputs: Sequence[Route[Any]]) -> bool:
+    """Return whether a task without failover may have had results on a node that it does not continue."""
+    return context.me.predecessors is not None and not continued_nodes(context, inputs)
 
 
 def task_producers(context: RunContext, inputs: Sequence[Route[Any]], producer_id: ProducerId) -> set[bytes]:

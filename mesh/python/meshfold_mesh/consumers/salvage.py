@@ -51,7 +51,6 @@ async def pending_repair(
         response = await context.voters.ask_once(CONSUMER_PENDING, query, ASK_S)
     except MeshfoldError:
         return None
-    context.log.supersessions.learn(response.supersessions)
     command = response.command
     return None if command is None or command.is_forward else command
 

@@ -5,6 +5,7 @@ the checkpoint is at the broker, and is only discarded if a stolen node has save
 """
 
 import asyncio
+import contextlib
 import os
 from typing import Final
 
@@ -23,7 +24,7 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("Succession",)
 
-#: Seconds between two queries, and for which a task waits without a problem.
+#: Seconds after a query that has failed, and for which a task waits without a problem.
 RETRY_S: Final = 0.5
 QUIET_S: Final = 5.0
 
@@ -65,19 +66,24 @@ class Succession:
         context = self._context
         me = context.me
         task = self._task
+        policy_sync = context.log.policy_sync
         subject = f"succession of {task.name.text}"
         text = f"the consumer {task.name.text} waits for the voters, who have its last offset"
         timer = context.scope.call_later(QUIET_S, lambda: context.scope.report(subject, text))
         until_ms = (me.predecessors.replaced_ms if me.predecessors else 0) + RECENT_NS // 10**6
         try:
-            while failover or me.clock.now_ms() < until_ms or context.log.policy_sync.hears_voters:
+            while failover or me.clock.now_ms() < until_ms or policy_sync.hears_voters:
+                left_s = None if failover else max(QUIET_S, (until_ms - me.clock.now_ms()) / 1000)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(left_s):
+                        await policy_sync.wait_for_level(CORRECTIONS_LEVEL)
                 if me.format_level >= CORRECTIONS_LEVEL:
                     try:
                         query = InheritTask(*task.name, task.kind, failover)
                         return await context.voters.ask(CONSUMER_INHERIT, query)
                     except TRANSIENT as error:
                         _log.debug("%s: %s", text, error)
-                await asyncio.sleep(RETRY_S)
+                        await asyncio.sleep(RETRY_S)
             return InheritedTask()
         finally:
             timer.cancel()

@@ -18,7 +18,7 @@ from meshfold_mesh.consumers.fair_scheduler import FairScheduler
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.registration import Registration
-from meshfold_mesh.consumers.runner import AskReader, RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.runner import AskReader, RunContext, TaskDefinition, TaskRunner, WithdrawResults
 from meshfold_mesh.consumers.supervisor import TaskSupervisor
 from meshfold_mesh.durable.routes import DurableRoutes
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -45,6 +45,7 @@ class ConsumerHost(NamedTuple):
     scheduler: FairScheduler
     ask_reader: AskReader
     waiting: WaitingOrigins
+    withdraw_results: WithdrawResults
 
 
 class TaskConsumer(Supervised, Consumer):
@@ -88,6 +89,7 @@ class TaskConsumer(Supervised, Consumer):
             host.voters,
             host.scheduler,
             host.ask_reader,
+            host.withdraw_results,
             running,
             self._counters_of,
             partitions,

@@ -9,7 +9,6 @@ repeat, it calls `fetch`, and omits what is in `stored`.
 """
 
 import asyncio
-from collections.abc import Collection
 from typing import Final, Literal
 
 from meshfold_core.concurrency.scope import Scope
@@ -41,7 +40,6 @@ class EarlierRuns:
     """The earlier runs of one producer, on one route that the broker stores.
 
     :param producer_id: the id of a task's results, or None for the events of sources
-    :param superseded: the tags of the nodes whose results this run replaces, so that they do not count
     """
 
     def __init__(
@@ -50,15 +48,12 @@ class EarlierRuns:
         routes: DurableRoutes,
         writer: RouteWriter,
         producer_id: ProducerId | None = None,
-        *,
-        superseded: Collection[bytes] = (),
     ) -> None:
         self._me = me
         self._routes = routes
         self._restores = routes.log.restores
         self._writer = writer
         self._producer_id = producer_id
-        self._superseded = superseded
         self._phase: _Phase = "loading"
         #: the newest restore of this node, if it had one
         self.restore: Restore | None = None
@@ -142,8 +137,8 @@ class EarlierRuns:
         me = self._me
         # Each signer has a range of times in which its frames belong to earlier runs.
         tags = me.predecessors.tags if me.predecessors else ()
-        signers = {tag: range(2**63) for tag in tags if tag not in self._superseded}
-        if self.restore is not None and me.identity.tag not in self._superseded:
+        signers = dict.fromkeys(tags, range(2**63))
+        if self.restore is not None:
             signers[me.identity.tag] = range(self.restore.image_ns, self.restore.found_ns)
         task = self._producer_id
         stored = StoredEvents({tag: (task.producer(tag) if task else tag, ns) for tag, ns in signers.items()})

@@ -481,6 +481,11 @@ class PolicySync:
         while self.outages == outages or not self.hears_voters:
             await self._may_be_online.wait()
 
+    async def wait_for_level(self, level: int) -> None:
+        """Wait until the mesh has a format level, and the node can reach the voters."""
+        while self._me.format_level < level or not self.hears_voters:
+            await self._may_be_online.wait()
+
     def _on_connection_change(self) -> None:
         self.outages += not self._connection.transport.connected
         if self._me.reporting.is_low and self._connection.transport.connected:

@@ -6,7 +6,9 @@ are appended under a producer id that shows readers why their author may make th
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import batched, groupby
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
@@ -14,7 +16,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
-from meshfold_core.model.versions import CORRECTIONS_LEVEL
+from meshfold_core.model.versions import CORRECTIONS_LEVEL, WITHDRAWN, first_id
 from meshfold_mesh.base.producer_keys import tags_of
 from meshfold_mesh.durable.entry import ProducerId
 from meshfold_mesh.durable.history.corrections import collect_corrections
@@ -37,6 +39,9 @@ APPEND_S: Final = 30.0
 #: Seconds for which a node waits for the voters to say whether it has `corrects`, and remembers that.
 ASK_S: Final = 2.0
 PERMISSION_S: Final = 60.0
+
+#: The most withdrawals of results in one batch.
+BATCH_EVENTS: Final = 1024
 
 _MISSING: Final = {
     "expired": "it may have expired",
@@ -207,13 +212,42 @@ class Corrector:
             ):
                 name = f"corrections {me.graph.producer.hex()} {me.graph.incarnation.hex()}"
                 return ProducerId.named(name, producer_id.seed, producer_id.group)
-            if (group := await self._join(route, producer)) is None:
-                raise denied
-            return ProducerId.named(f"corrections {me.graph.producer.hex()}", me.graph.incarnation, group)
+            return await self._id_for(route, producer, denied, api_group)
 
         (event,) = await self._appender().append_corrections(route, [(value, envelope)], authorize, timeout_s)
         self.count(event)
         return event
+
+    async def _id_for(
+        self, route: Route[Any], producer: bytes, denied: GrantDenied, _: ApiGroup
+    ) -> ProducerId:
+        if (group := await self._join(route, producer)) is None:
+            raise denied
+        graph = self._me.graph
+        return ProducerId.named(f"corrections {graph.producer.hex()}", graph.incarnation, group)
+
+    async def withdraw_results(self, route: Route[Any], results: Sequence[Event[Any]]) -> None:
+        """Withdraw results of the former producers of a pipeline that an operator rewinds.
+
+        It raises the errors of `append`.
+        """
+        what = f"{self._me.name} may not withdraw the results of other producers on {route.text}"
+        denied = GrantDenied(what, fix="rewind the pipeline again", action="corrects", route=route.text)
+        for producer, own in groupby(sorted(results, key=_first_producer), _first_producer):
+            authorize = partial(self._id_for, route, producer, denied)
+            for some in batched(own, BATCH_EVENTS, strict=False):
+                versions = [(WITHDRAWN, self._withdrawal_of(result)) for result in some]
+                await self._appender().append_corrections(route, versions, authorize, APPEND_S)
+
+    def _withdrawal_of(self, result: Event[Any]) -> dict[str, Any]:
+        place: dict[str, Any] = {"device": result.device, "key": result.key, "time": result.time}
+        if result.result_id is not None:
+            place |= {"_window_start": result.window_start, "_result": (result.result_id, False)}
+        return place | self.envelope(first_id(result), result.version)
+
+
+def _first_producer(event: Event[Any]) -> bytes:
+    return parse_event_id(first_id(event))[0]
 
 
 def _checked(reading: StoredReading) -> StoredReading:

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.delivery.handler_spec import HandlerSpec
     from meshfold_mesh.durable.options import ReadOptions
     from meshfold_mesh.node.appender import Appender
+    from meshfold_mesh.node.corrector import Corrector
     from meshfold_mesh.node.node_readings import NodeReadings
     from meshfold_mesh.node.processing.calls import Calls
     from meshfold_mesh.node.tokens.authenticator import Authenticator
@@ -231,6 +232,7 @@ class Session:
             voters=self.voter_client,
             discovery=self.presence.discovery,
             store=self.store,
+            withdraw_results=lambda route, results: self._corrector.withdraw_results(route, results),
         )
 
     @property
@@ -271,15 +273,20 @@ class Session:
         return Appender(self.me, self.store.routes, self.voter_client, self.diagnostics.recorder, scope)
 
     @cached_property
+    def _corrector(self) -> Corrector:
+        from meshfold_mesh.node.corrector import Corrector
+
+        withdrawals = self.diagnostics.refusals.withdrawals
+        return Corrector(self.me, self.store.routes, lambda: self.appender, self.voter_client, withdrawals)
+
+    @cached_property
     def readings(self) -> NodeReadings:
         """The writers of readings with ids, and of corrections."""
-        from meshfold_mesh.node.corrector import Corrector
         from meshfold_mesh.node.eraser import Eraser
         from meshfold_mesh.node.node_readings import NodeReadings
 
         routes = self.store.routes
-        withdrawals = self.diagnostics.refusals.withdrawals
-        corrector = Corrector(self.me, routes, lambda: self.appender, self.voter_client, withdrawals)
+        corrector = self._corrector
         eraser = Eraser(self.me, routes, lambda: self.appender, self.voter_client, corrector)
         return NodeReadings(self.me, routes, corrector, eraser)
 

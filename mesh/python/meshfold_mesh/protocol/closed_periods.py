@@ -7,7 +7,7 @@ import msgspec
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_mesh.protocol.access import Access, ControlsConsumer
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
-from meshfold_mesh.protocol.consumers import ConsumerName, TaskId
+from meshfold_mesh.protocol.consumers import ConsumerName, RewindLimits, TaskId
 from meshfold_mesh.protocol.field_types import ElectionName, Int64, Name
 
 __all__ = (
@@ -50,10 +50,12 @@ class ListDifferences(Record, frozen=True):
     until_ns: Count | None = None
     #: how many differences the sender already has
     offset: Count = 0
+    #: if set, it lists what a rewind with these limits would change, closed or not
+    rewind: RewindLimits | None = None
 
 
 class Difference(Record, frozen=True):
-    """A closed result that a batch run over the stored input would not give."""
+    """A result that a batch run over the stored input would not give."""
 
     route: Name
     device: str | None

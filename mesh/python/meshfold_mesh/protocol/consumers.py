@@ -12,7 +12,7 @@ import msgspec
 from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import FIRST_LEVEL, Codec, EarlierShape
+from meshfold_core.record_codec import FIRST_LEVEL, Codec, EarlierShape, VersionedCodec
 from meshfold_mesh.protocol.access import (
     Access,
     ControlsConsumer,
@@ -33,9 +33,7 @@ from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.supersessions import (
     NEVER,
     STATE_ID_BYTES,
-    Downstream,
     Limitation,
-    Recomputing,
     Supersessions,
 )
 from meshfold_mesh.protocol.waiting import ORIGINS_SHOWN_MAX, WaitingOrigin
@@ -45,6 +43,7 @@ __all__ = (
     "CONSUMER_ACCEPT",
     "CONSUMER_CANCEL",
     "CONSUMER_COMMAND",
+    "CONSUMER_COMMAND_RECORD",
     "CONSUMER_LETTERS",
     "CONSUMER_LIST",
     "CONSUMER_MOVE",
@@ -66,6 +65,7 @@ __all__ = (
     "AcceptedGaps",
     "ChangeDeadLetters",
     "ChangedDeadLetters",
+    "CommandEffects",
     "CommandResult",
     "ConsumerCommand",
     "ConsumerKind",
@@ -82,6 +82,7 @@ __all__ = (
     "ProducingTask",
     "QueueDetails",
     "RegisterTask",
+    "RewindLimits",
     "RunningTask",
     "RunningTasks",
     "SeekAction",
@@ -156,9 +157,17 @@ class InputCount(Record, frozen=True, array_like=True):
 _Inputs = Annotated[list[InputCount], msgspec.Meta(max_length=INPUTS_MAX)]
 
 
-class ConsumerCommand(Record, frozen=True):
-    """A command that changes where a task resumes."""
+class RewindLimits(Record, frozen=True):
+    """Limits the results that the rewind of a pipeline changes."""
 
+    #: those before this event time
+    until_ns: Count | None = None
+    #: those with this device and this key. Without a key, all of the device
+    device: Text | None = None
+    key: Text | None = None
+
+
+class _ConsumerCommandOfLevel3(Record, frozen=True):
     id: _Id
     #: a `reset` that release 0.4 has stored is a rewind
     action: Literal[SeekAction, "reset"]
@@ -172,19 +181,31 @@ class ConsumerCommand(Record, frozen=True):
     at_ms: Count = 0
     #: the event time of a seek. None means the first stored event or, for a forward seek, the end
     time_ns: Count | None = None
-    #: for a rewind: whether a rewind upstream is its cause. The task then only corrects what depends
-    #: on superseded results
+    #: whether a rewind upstream has caused it in release 0.5. It has no effect
     is_downstream: bool = False
     #: when the newest input was stored that the task cannot read again; 0 if it can read all
     expired_ns: Count = 0
-    #: whether it waits for a rewind upstream that has not begun: that is its cause, or it has replaced the
-    #: command that such a rewind has caused
+    #: unused
     follows_upstream: bool = False
+
+
+class ConsumerCommand(_ConsumerCommandOfLevel3, frozen=True):
+    """A command that changes where a task resumes."""
+
+    limits: RewindLimits | None = None
 
     @property
     def is_forward(self) -> bool:
         """Whether the command only skips events, so that the consumer's state remains valid."""
         return self.action in ("skip", "seek_forward")
+
+
+CONSUMER_COMMAND_RECORD: Final = VersionedCodec(
+    "control.consumer_command",
+    ConsumerCommand,
+    since=5,
+    earlier=[EarlierShape(FIRST_LEVEL, _ConsumerCommandOfLevel3)],
+)
 
 
 class CommandResult(Record, frozen=True):
@@ -216,13 +237,12 @@ class TaskProgress(Record, frozen=True):
     outputs: Annotated[
         list[Annotated[bytes, msgspec.Meta(max_length=8)]], msgspec.Meta(max_length=OUTPUTS_MAX)
     ] = []
-    #: see `supersessions.py`. It is empty unless the task is a pipeline
+    #: these two are unused
     state_id: Annotated[bytes, msgspec.Meta(max_length=STATE_ID_BYTES)] = b""
-    #: the event time from which on the results of this state replace those of its earlier ones
     recomputed_ns: Int64 = NEVER
-    #: whether the broker does not have all of these results yet
+    #: whether the broker does not have all corrections of a rewind yet
     is_recomputing: bool = False
-    #: why a rewind upstream cannot correct it, and the inputs for which that is `store_order`
+    #: why it cannot follow a correction, and the inputs that it joins in the order of the store
     limitation: Limitation | None = "side_effects"
     ordered_inputs: Annotated[list[Name], msgspec.Meta(max_length=INPUTS_MAX)] = []
     #: whether it is a pipeline that has read lazy events, whose payloads a rewind may not get again
@@ -291,25 +311,24 @@ class PendingQuery(Record, frozen=True):
 
 
 class _PendingCommandOfLevel3(Record, frozen=True):
-    command: ConsumerCommand | None
-    #: whether a command will follow when the pipelines upstream have recomputed their results
+    command: _ConsumerCommandOfLevel3 | None
     awaits_upstream: bool = False
-    #: those of its inputs
     supersessions: Supersessions = {}
-    #: in a response to `consumer_pending`: the retired nodes that could store outputs of the consumer
     retired_runners: Count = 0
-    #: in a response to `consumer_register`: whether there are such nodes, and the results of the task's
-    #: current state are recorded as superseded
     is_superseded: bool = False
-    #: for a sink that deletes superseded results: those of its input
-    recomputing: Recomputing = {}
+    recomputing: dict[Name, list[bytes]] = {}
 
 
-class PendingCommand(_PendingCommandOfLevel3, frozen=True):
+class PendingCommand(Record, frozen=True):
     """The command that a task has not applied yet."""
 
+    command: ConsumerCommand | None
+    #: in a response to `consumer_pending`: the retired nodes that could store outputs of the consumer
+    retired_runners: Count = 0
     #: in a response to `consumer_register`: the time before which an operator has closed its results, or 0
     closed_ns: Count = 0
+    #: during a rewind: the producers that its consumer has had before, whose results it may withdraw
+    former_producers: list[bytes] = []
 
 
 class ListTasks(Record, frozen=True):
@@ -331,7 +350,7 @@ class _ListedTaskOfLevel3(Record, frozen=True):
     #: the producer id of its outputs
     producer: bytes
     progress: TaskProgress
-    command: ConsumerCommand | None
+    command: _ConsumerCommandOfLevel3 | None
     #: the number of events ever stored on each input, including expired ones. A route that was never stored
     #: is omitted
     stored: _Inputs
@@ -346,6 +365,7 @@ class _ListedTaskOfLevel3(Record, frozen=True):
 class ListedTask(_ListedTaskOfLevel3, frozen=True):
     """A task, as it last reported itself to the voters."""
 
+    command: ConsumerCommand | None
     #: the time before which an operator has closed its results, or 0
     closed_ns: Count = 0
 
@@ -392,13 +412,7 @@ class ConsumerName(ChangeRequest, frozen=True):
     node: Name = ""
 
 
-class SubmitCommand(ChangeRequest, frozen=True):
-    """The query `consumer_command`, which applies to every task of a consumer.
-
-    It is rejected while another command is pending, unless it includes that one. A rewind also submits a
-    command to the consumers downstream, and the response names them.
-    """
-
+class _SubmitCommandOfLevel3(ChangeRequest, frozen=True):
     consumer: ConsumerName
     id: _Id
     action: SeekAction
@@ -407,6 +421,46 @@ class SubmitCommand(ChangeRequest, frozen=True):
     event: _Id = ""
     #: whether to check it and respond, without submitting anything
     is_dry_run: bool = False
+
+
+class SubmitCommand(_SubmitCommandOfLevel3, frozen=True):
+    """The query `consumer_command`, which applies to every task of a consumer.
+
+    It is rejected while another command is pending.
+    """
+
+    #: as in `RewindLimits`
+    until_ns: Count | None = None
+    device: Text | None = None
+    key: Text | None = None
+
+    @property
+    def limits(self) -> RewindLimits | None:
+        """Those fields, if any is set."""
+        limits = RewindLimits(self.until_ns, self.device, self.key)
+        return None if limits == RewindLimits() else limits
+
+
+class _DownstreamConsumerOfLevel3(Record, frozen=True):
+    name: ElectionName
+    node: Name
+    kind: Name
+    limitation: Limitation | None = None
+    expired_ns: Count = 0
+
+
+class _CommandEffectsOfLevel3(Record, frozen=True):
+    consumers: Annotated[list[_DownstreamConsumerOfLevel3], msgspec.Meta(max_length=200)] = []
+    omitted: Count = 0
+    sites: Annotated[list[Name], msgspec.Meta(max_length=200)] = []
+    is_reordered: bool = False
+
+
+class CommandEffects(Record, frozen=True):
+    """What only the voters know about a rewind."""
+
+    #: whether the pipeline depends on the order of inputs that may have been refilled
+    is_reordered: bool = False
 
 
 class FindProducer(Record, frozen=True):
@@ -612,15 +666,16 @@ CONSUMER_LIST: Final = Call(
 CONSUMER_COMMAND: Final = Call(
     "consumer_command",
     SubmitCommand,
-    Downstream,
+    CommandEffects,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=False,
     changes_mesh=True,
-    access=Access(
-        ControlsConsumer("consumer.name", "{action}"),
-        scope="A rewind reaches only the consumers downstream that the sender may control, too",
-    ),
+    request_since=5,
+    earlier_requests=[EarlierShape(FIRST_LEVEL, _SubmitCommandOfLevel3)],
+    response_since=5,
+    earlier_responses=[EarlierShape(FIRST_LEVEL, _CommandEffectsOfLevel3)],
+    access=Access(ControlsConsumer("consumer.name", "{action}")),
 )
 CONSUMER_CANCEL: Final = Call(
     "consumer_cancel",

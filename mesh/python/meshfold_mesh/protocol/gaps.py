@@ -44,7 +44,7 @@ _CAUSES: Final = {
     "kept": "results could not be corrected, because some of their input has expired or is lost",
     "closed": "input came late or was corrected in a closed period",
     "redeployed": "input came late or was corrected for results of an earlier version, or before a seek",
-    "predecessor": "events came late for results of the node that it has replaced, which no rewind corrects",
+    "level": "a rewind cannot replace results until `meshfold upgrade finish` has raised the format level",
     "rebuild": "a state was rebuilt without some of its input",
 }
 

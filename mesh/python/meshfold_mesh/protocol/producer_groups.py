@@ -141,7 +141,8 @@ DURABLE_JOIN_CORRECTORS: Final = Call(
     response_since=CORRECTIONS_LEVEL,
     access=Access(
         OnRoutes(Action.OWN, "route"),
-        scope="Only with `corrects`, or for a predecessor or a replica of the sender",
+        scope="Only with `corrects`, for a predecessor or a replica of the sender, or for a former"
+        " producer of a pipeline that an operator rewinds",
     ),
 )
 

@@ -64,7 +64,7 @@ class _RouteStatementV3(Record, frozen=True, array_like=True):
 class RouteStatement(_RouteStatementV3, frozen=True):
     """The content of the entry."""
 
-    #: whether a rewind has yet to store results on the route
+    #: unused
     is_recomputing: bool = False
 
 
@@ -87,7 +87,7 @@ class RecordStatement(ChangeRequest, frozen=True):
     mirror: str
     voucher: bytes
     frame: bytes
-    #: whether the mirror still lacks earlier bundles. The link repeats the query when it has stored them
+    #: unused
     is_ahead: bool = False
 
 

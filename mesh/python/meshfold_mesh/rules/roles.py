@@ -103,7 +103,8 @@ class Role:
         for permission in self.permissions:
             for capability in permission.capabilities(node):
                 yield capability
-                if permission.verb in ("reads", "runs", "corrects") and self.reads_since_ms is not None:
+                is_read = permission.verb in ("reads", "runs", "corrects", "publishes")
+                if is_read and self.reads_since_ms is not None:
                     since = Caveat(CaveatKind.SINCE_MS, (self.reads_since_ms,))
                     yield Capability(Action.REPLAY_READ, capability.pattern, (since,))
 

@@ -3,25 +3,28 @@
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal, NamedTuple
 
 import msgspec
 import typer
 from msgspec.structs import replace
 
-from meshfold_core.errors import ConfigError
+from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import ExitCode
+from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
     CONSUMER_UNREGISTER,
     ChangedDeadLetters,
+    CommandEffects,
     CommandResult,
     DeadLetterRow,
     InputCount,
     ListedTask,
     QueueDetails,
+    RewindLimits,
     SeekAction,
     command_name,
     task_label,
@@ -38,7 +41,7 @@ from meshfold_ops.lookup.consumers import (
     change_letters,
     consumer_of,
     consumer_rows,
-    downstream_of,
+    effects_of,
     find_consumer,
     listed_tasks,
     submit_command,
@@ -46,7 +49,6 @@ from meshfold_ops.lookup.consumers import (
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
-from meshfold_mesh.protocol.supersessions import Downstream, Limitation
 
 __all__ = ("app",)
 
@@ -67,16 +69,6 @@ Events = Annotated[
 ]
 
 _TIME_HELP: Final = "an event time such as 2030-01-31T08:00Z, or 2h for two hours ago"
-_LIMITATIONS: Final[dict[Limitation, str]] = {
-    "actors": "its actors may have side effects; to repeat them, rewind it separately",
-    "live_inputs": "its live inputs cannot be replayed; to replay the others, rewind it separately",
-    "store_order": "it joins these results in the order of the store, so it keeps what it has computed",
-    "side_effects": "it gets the new results, tainted STATE_RECOMPUTED, but cannot undo the earlier ones",
-    "permission": "you may not rewind it",
-    "pending": "it has not applied another command yet; rewind it afterwards",
-    "expired_table": "it would forget the expired rows of its table; publish them again, and rewind it",
-    "cycle": "it reads results that depend on its own; rewind it separately",
-}
 
 
 def _table(rows: list[ConsumerRow]) -> list[str]:
@@ -317,28 +309,27 @@ def _retention_warning(task: ListedTask) -> str:
         return ""
     effect = "they cannot be replayed"
     if task.kind == "pipeline":
-        effect = "the rebuilt state can be partial, and results that depend on it are tainted STATE_PARTIAL"
-        effect += "; the results from before the retained input are kept" * bool(expired)
-        effect += "; a result whose input is all lost is removed" * bool(lost)
+        effect = "the results that depend on them are kept, and the rebuilt state can be partial,"
+        effect += " which taints later results STATE_PARTIAL"
     if any(amounts.get(route) for route in task.progress.ordered_inputs):
         effect += "; it forgets the expired rows of its table, so publish those that are still valid again"
     return f"events {what}, so {effect}"
 
 
-def _replay_warning(task: ListedTask, downstream: Downstream) -> str:
+def _replay_warning(task: ListedTask, effects: CommandEffects) -> str:
     """Return what a replay of this consumer lacks, or an empty string."""
     warnings = [_retention_warning(task)]
     if task.progress.limitation in ("actors", "live_inputs"):
         warnings.append(
-            "if a live input or the timer of an actor has caused results, those are superseded, but not"
+            "if a live input or the timer of an actor has caused results, those are withdrawn, but not"
             " recomputed"
         )
     if task.progress.has_lazy_input:
         warnings.append(
             "its input has lazy payloads, and results that need one whose producer has evicted it or is"
-            " offline are superseded, but not recomputed; rewind only as far back as all producers have them"
+            " offline are withdrawn, but not recomputed; rewind only as far back as all producers have them"
         )
-    if downstream.is_reordered:
+    if effects.is_reordered:
         warnings.append(
             "the store has lost data, and refilled events are in another order,"
             " so joins and triggers can give other results than before; the results of refilled events"
@@ -347,23 +338,38 @@ def _replay_warning(task: ListedTask, downstream: Downstream) -> str:
     return "; ".join(filter(None, warnings))
 
 
-def _downstream_lines(downstream: Downstream) -> list[str]:
-    lines: list[str] = []
-    for other in downstream.consumers:
-        what = f"the {other.kind} {other.name}{other.node and ' on '}{other.node}"
-        if other.limitation is not None:
-            lines.append(f"{what} cannot be corrected: {_LIMITATIONS[other.limitation]}")
-        elif other.kind == "sink":
-            lines.append(f"{what} replaces the superseded results")
-        else:
-            expired = f"; it keeps the results of its expired input, until {time_text(other.expired_ns)}"
-            lines.append(f"{what} is rewound afterwards{expired * bool(other.expired_ns)}")
-    lines += [f"further consumers that are not listed: {downstream.omitted}"] * bool(downstream.omitted)
-    lines += [
-        f"the site {site} replaces the earlier results; its pipelines report that they need a rewind"
-        for site in downstream.sites
-    ]
-    return ["downstream:", *(f"  {line}" for line in lines)] if lines else []
+class _Rewind(NamedTuple):
+    effects: list[str]
+    warning: str
+
+
+async def _check_rewind(
+    client: Node, tasks: Sequence[ListedTask], since_ns: int, limits: RewindLimits | None
+) -> _Rewind:
+    has_corrections = client.admin.policy.format_level >= CORRECTIONS_LEVEL
+    raise_level = f"format level {CORRECTIONS_LEVEL}, which `meshfold upgrade finish` sets"
+    if limits is not None and not has_corrections:
+        raise ConfigError(f"--until, --device and --key need {raise_level}", item="--until")
+    warnings = [_replay_warning(_whole_consumer(tasks), await effects_of(client, tasks, limits))]
+    effects: list[str] = []
+    if tasks[0].kind == "pipeline" and has_corrections:
+        effects.append("it corrects the results that differ")
+    elif tasks[0].kind == "pipeline":
+        warnings.append(f"it only adds missing results, because replacing them needs {raise_level}")
+    if since_ns < (closed_ns := tasks[0].closed_ns):
+        verb = "reopens" if limits is None else "changes"
+        effects.append(f"it {verb} results that are closed until {time_text(closed_ns)}")
+    return _Rewind(effects, "; ".join(filter(None, warnings)))
+
+
+async def _rewind_lines(
+    client: Node, tasks: Sequence[ListedTask], since_ns: int, limits: RewindLimits
+) -> list[str]:
+    try:
+        listed = await list_differences(client, tasks, since_ns, limits.until_ns, limits)
+    except MeshfoldError as error:
+        return [f"the values that would change cannot be listed: {error.what}"]
+    return difference_lines(listed, of_rewind=True)
 
 
 def _seek(
@@ -375,27 +381,25 @@ def _seek(
     event: str = "",
     *,
     effect: str = "",
+    limits: RewindLimits | None = None,
     yes: bool = True,
 ) -> None:
     warning = ""
-    downstream = Downstream()
     is_filtered = False
-    follows_rewinds = False
 
     async def operation(client: Node) -> list[CommandResult | None]:
-        nonlocal warning, downstream, is_filtered, follows_rewinds
+        nonlocal warning, is_filtered
         tasks = await find_consumer(client, name, node)
         is_filtered = any(count.partition for task in tasks for count in task.stored)
         effects = [effect]
         if action == "seek_backward":
-            follows_rewinds = tasks[0].kind == "pipeline"
-            downstream = await downstream_of(client, tasks, action)
-            warning = _replay_warning(_whole_consumer(tasks), downstream)
-            effects += ["its new results supersede the earlier ones"] * (tasks[0].kind == "pipeline")
-            if (since_ns or 0) < (closed_ns := tasks[0].closed_ns):
-                effects.append(f"it reopens results that are closed until {time_text(closed_ns)}")
+            more, warning = await _check_rewind(client, tasks, since_ns or 0, limits)
+            effects += more
+            if tasks[0].kind == "pipeline" and not (yes or call.as_json):
+                lines = await _rewind_lines(client, tasks, since_ns or 0, limits or RewindLimits())
+                call.emit(lines, list)
         elif action == "seek_forward" and any(task.progress.is_recomputing for task in tasks):
-            warning = "the results that it has not recomputed yet stay missing until you rewind it again"
+            warning = "if it is still replaying, its earlier results stay until you rewind it again"
         elif action == "seek_forward" and since_ns is not None:
             rows = await consumer_rows(client, tasks)
             if all(row.lag == 0 for row in rows):
@@ -405,10 +409,8 @@ def _seek(
                     item="--to",
                 )
             effects.append("it does not move back, as `meshfold consumer rewind` does")
-        confirm(
-            "\n".join(["; ".join(filter(None, [*effects, warning])), *_downstream_lines(downstream)]), yes=yes
-        )
-        return await submit_command(client, tasks, action, since_ns, event)
+        confirm("; ".join(filter(None, [*effects, warning])), yes=yes)
+        return await submit_command(client, tasks, action, since_ns, event, limits)
 
     responses = call.run(operation)
     results = [result for result in responses if result is not None]
@@ -423,9 +425,8 @@ def _seek(
     if refusal:
         line = f"{name} cannot {verb}: {refusal}"
     elif not is_applied:
-        order = ", after any rewind upstream" if follows_rewinds else ""
         line = (
-            f"{name} will {verb} as soon as it runs and reaches a voter{order};"
+            f"{name} will {verb} as soon as it runs and reaches a voter;"
             " `meshfold consumer cancel` cancels the command"
         )
     else:
@@ -441,9 +442,8 @@ def _seek(
         "skipped": skipped,
         "refusal": refusal,
         "warning": warning,
-        "downstream": downstream,
     }
-    lines = [*[f"warning: {warning}"] * bool(warning), line, *_downstream_lines(downstream)]
+    lines = [*[f"warning: {warning}"] * bool(warning), line]
     call.emit(outcome, lambda _: lines)
     raise typer.Exit(ExitCode.DOES_NOT_HOLD if refusal else ExitCode.HOLDS)
 
@@ -476,6 +476,13 @@ def _event_time_ns(text: str, end: Literal["first", "now"] | None, option: str) 
     return time_ns
 
 
+def _until_ns(text: str, since_ns: int) -> int | None:
+    until_ns = _event_time_ns(text, "now", "--until")
+    if until_ns is not None and until_ns <= since_ns:
+        raise ConfigError("--until is not after --since", fix="swap them", item="--until")
+    return until_ns
+
+
 @app.command()
 @on_mesh
 def seek(
@@ -506,18 +513,31 @@ def rewind(
     call: Invocation,
     name: Name,
     since: Annotated[str, typer.Option("--since", description=f"`first`, or {_TIME_HELP}")] = "first",
+    until: Annotated[
+        str, typer.Option("--until", description=f"for a pipeline: `now`, or {_TIME_HELP}")
+    ] = "now",
+    device: Annotated[
+        str | None, typer.Option("--device", description="for a pipeline: only the results of this device")
+    ] = None,
+    key: Annotated[
+        str | None,
+        typer.Option(
+            "--key",
+            description="for a pipeline: only the results with this key; add --device if they have one",
+        ),
+    ] = None,
     node: OfNode = "",
     yes: Yes = False,
 ) -> None:
-    """Process the stored events again, and recompute the results.
+    """Process the stored events again, and correct the results.
 
     A handler or a sink receives the events from `--since` on again. A pipeline rebuilds its state from all
-    stored input, and publishes its results from that time on again, with the taint STATE_RECOMPUTED. They
-    supersede its earlier results, except those whose input has expired. The pipelines downstream are then
-    rewound in order, and PostgreSQL sinks replace the superseded rows. Without `--yes`, the command only
-    reports its effect, whether input has expired, and which consumers it can and cannot correct.
+    stored input, recomputes its results from that time on with the present program, and publishes those that
+    differ as corrections. Later pipelines, sinks and other sites follow by themselves. Results whose input
+    has expired stay. Without `--yes`, the command only lists the values that would change.
 
-    It reopens the closed period of this consumer from `--since` on, but none downstream.
+    It reopens the closed period of this consumer from `--since` on, but none downstream. With `--until`,
+    `--device` or `--key`, it corrects those results once, and the period stays closed.
 
     A stopped consumer applies the command when it next starts. A consumer that is rejected, or cannot read
     its checkpoint, discards the state that it cannot restore.
@@ -525,7 +545,10 @@ def rewind(
     Example: meshfold consumer rewind save --since 2h --yes
     """
     since_ns = _event_time_ns(since, "first", "--since")
-    _seek(call, name, node, "seek_backward", since_ns, effect=f"{name} will process events again", yes=yes)
+    given = RewindLimits(_until_ns(until, since_ns or 0), device, key)
+    limits = None if given == RewindLimits() else given
+    effect = f"{name} will process events again"
+    _seek(call, name, node, "seek_backward", since_ns, effect=effect, limits=limits, yes=yes)
 
 
 @app.command()
@@ -574,9 +597,7 @@ def differences(
     Example: meshfold consumer differences bills --since 2026-01-01
     """
     since_ns = _event_time_ns(since, "first", "--since") or 0
-    until_ns = _event_time_ns(until, "now", "--until")
-    if until_ns is not None and until_ns <= since_ns:
-        raise ConfigError("--until is not after --since", fix="swap them", item="--until")
+    until_ns = _until_ns(until, since_ns)
 
     async def operation(client: Node) -> Differences:
         return await list_differences(client, await find_consumer(client, name, node), since_ns, until_ns)

@@ -1,4 +1,4 @@
-"""The output of `meshfold consumer differences`."""
+"""The output of `meshfold consumer differences`, and of a rewind that is not confirmed."""
 
 from meshfold_mesh.protocol.closed_periods import Difference
 from meshfold_mesh.protocol.gaps import time_text
@@ -33,11 +33,14 @@ def _cells(row: Difference) -> tuple[str, ...]:
     )
 
 
-def difference_lines(listed: Differences) -> list[str]:
+def difference_lines(listed: Differences, *, of_rewind: bool = False) -> list[str]:
     """Return a table, and what it lacks."""
-    if listed.closed_until_ns is None:
+    if of_rewind:
+        lines = ["no differences found"]
+    elif listed.closed_until_ns is None:
         return [f"{listed.name} has no closed period"]
-    lines = [f"no differences found; the results before {time_text(listed.closed_until_ns)} are closed"]
+    else:
+        lines = [f"no differences found; the results before {time_text(listed.closed_until_ns)} are closed"]
     if listed.differences:
         table = [_HEADER, *map(_cells, listed.differences)]
         widths = [min(48, max(map(len, column))) for column in zip(*table, strict=True)]
@@ -51,6 +54,7 @@ def difference_lines(listed: Differences) -> list[str]:
             f"results that were not compared, because events have expired or are lost: {listed.unchecked}"
         )
     lines += [
-        f"{route} was not compared, because it cannot be recomputed" for route in listed.unchecked_routes
+        f"{route} was not compared, because only a rewind can recompute it"
+        for route in listed.unchecked_routes
     ]
     return lines

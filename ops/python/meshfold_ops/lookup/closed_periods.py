@@ -18,7 +18,7 @@ from meshfold_mesh.protocol.closed_periods import (
     DifferencePage,
     ListDifferences,
 )
-from meshfold_mesh.protocol.consumers import CONSUMER_SYNC, ListedTask, SyncTask
+from meshfold_mesh.protocol.consumers import CONSUMER_SYNC, ListedTask, RewindLimits, SyncTask
 from meshfold_ops.lookup.consumers import NOT_RUNNING, consumer_of, consumer_rows, listed_tasks
 
 if TYPE_CHECKING:
@@ -96,11 +96,13 @@ async def find_closed_times(node: Node, results: Collection[str]) -> ClosedResul
     return ClosedResults({writer: until_ns for writer, until_ns in times.items() if until_ns})
 
 
-async def _list_of(node: Node, task: ListedTask, since_ns: int, until_ns: int | None) -> DifferencePage:
+async def _list_of(
+    node: Node, task: ListedTask, since_ns: int, until_ns: int | None, rewind: RewindLimits | None
+) -> DifferencePage:
     request = secrets.token_hex(8)
     rows: list[Difference] = []
     while True:
-        query = ListDifferences(task.name, task.task, request, since_ns, until_ns, len(rows))
+        query = ListDifferences(task.name, task.task, request, since_ns, until_ns, len(rows), rewind)
         try:
             page = await node.admin.query(CONSUMER_DIFFERENCES, query, node=task.node)
         except NOT_RUNNING as error:
@@ -115,14 +117,19 @@ async def _list_of(node: Node, task: ListedTask, since_ns: int, until_ns: int | 
 
 
 async def list_differences(
-    node: Node, tasks: Sequence[ListedTask], since_ns: int, until_ns: int | None
+    node: Node,
+    tasks: Sequence[ListedTask],
+    since_ns: int,
+    until_ns: int | None,
+    rewind: RewindLimits | None = None,
 ) -> Differences:
     """Return the newest differences. Raises the same errors as `NodeAdmin.query`.
 
+    :param rewind: see `ListDifferences`
     :raises ConfigError: if a task is not running
     """
     # One task at a time, so that the list takes little from the live results of a node.
-    pages = [await _list_of(node, task, since_ns, until_ns) for task in tasks]
+    pages = [await _list_of(node, task, since_ns, until_ns, rewind) for task in tasks]
     rows = [row for page in pages for row in page.differences]
     rows.sort(key=lambda row: (row.time_ns, row.route, row.device or "", row.key or ""))
     cuts = [page.cut_ns for page in pages if page.cut_ns is not None]

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -25,6 +25,7 @@ from meshfold_mesh.protocol.consumers import (
     AcceptGaps,
     ChangedDeadLetters,
     ChangeDeadLetters,
+    CommandEffects,
     CommandResult,
     ConsumerKind,
     ConsumerName,
@@ -32,6 +33,7 @@ from meshfold_mesh.protocol.consumers import (
     ListedTask,
     ListTasks,
     QueueDetails,
+    RewindLimits,
     RunningTask,
     SeekAction,
     ShowTasks,
@@ -46,7 +48,6 @@ from meshfold_mesh.protocol.waiting import WaitingOrigin
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
-from meshfold_mesh.protocol.supersessions import Downstream
 
 __all__ = (
     "NOT_RUNNING",
@@ -56,7 +57,7 @@ __all__ = (
     "change_letters",
     "consumer_of",
     "consumer_rows",
-    "downstream_of",
+    "effects_of",
     "find_consumer",
     "listed_tasks",
     "show_task",
@@ -323,33 +324,42 @@ async def accept_gaps(node: Node, *, route: str = "", consumer: ConsumerName | N
     return sorted({row.consumer for row in accepted})
 
 
-async def downstream_of(node: Node, tasks: Sequence[ListedTask], action: SeekAction) -> Downstream:
-    """Return what a command would affect besides its consumer. It raises the errors of `submit_command`."""
-    command = SubmitCommand(consumer_of(tasks[0]), secrets.token_hex(8), action, is_dry_run=True)
+def _fields(limits: RewindLimits | None) -> dict[str, Any]:
+    return msgspec.structs.asdict(limits or RewindLimits())
+
+
+async def effects_of(node: Node, tasks: Sequence[ListedTask], limits: RewindLimits | None) -> CommandEffects:
+    """Check a rewind without submitting it. It raises the errors of `submit_command`."""
+    consumer = consumer_of(tasks[0])
+    command = SubmitCommand(
+        consumer, secrets.token_hex(8), "seek_backward", is_dry_run=True, **_fields(limits)
+    )
     return await node.admin.query(CONSUMER_COMMAND, command)
 
 
 async def submit_command(
-    node: Node, tasks: Sequence[ListedTask], action: SeekAction, time_ns: int | None = None, event: str = ""
+    node: Node,
+    tasks: Sequence[ListedTask],
+    action: SeekAction,
+    time_ns: int | None = None,
+    event: str = "",
+    limits: RewindLimits | None = None,
 ) -> list[CommandResult | None]:
     """Submit a consumer command to the voters. Return the result of each task, or None while it is pending.
 
     :raises MeshfoldError: in the same cases as `NodeAdmin.query`
     """
-    command = SubmitCommand(consumer_of(tasks[0]), secrets.token_hex(8), action, time_ns, event)
-    downstream = await node.admin.query(CONSUMER_COMMAND, command)
+    command = SubmitCommand(
+        consumer_of(tasks[0]), secrets.token_hex(8), action, time_ns, event, **_fields(limits)
+    )
+    await node.admin.query(CONSUMER_COMMAND, command)
     turns = asyncio.Semaphore(CONCURRENT_QUERIES)
 
-    async def sync(task: ListedTask, *ignored: type[MeshfoldError]) -> CommandResult | None:
-        with contextlib.suppress(*NOT_RUNNING, *ignored):
+    async def sync(task: ListedTask) -> CommandResult | None:
+        with contextlib.suppress(*NOT_RUNNING):
             async with turns:
                 result = await node.admin.query(CONSUMER_SYNC, SyncTask(task.name, task.task), node=task.node)
             return result if result.id == command.id else None
         return None
 
-    results = await all_of(map(sync, tasks))
-    # Otherwise the tasks downstream learn of the rewind with their next report.
-    reached = {ConsumerName(other.name, other.node) for other in downstream.consumers}
-    others = [task for task in await listed_tasks(node) if consumer_of(task) in reached] if reached else []
-    await all_of(sync(task, GrantDenied) for task in others if task.kind == "pipeline" or task.command)
-    return results
+    return await all_of(map(sync, tasks))

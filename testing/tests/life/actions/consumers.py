@@ -151,7 +151,7 @@ async def consumer_seeks_backward(plant: Plant, dice: Random) -> None:
 
 
 async def pipeline_rewinds_to_a_time(plant: Plant, dice: Random) -> None:
-    """It has to publish the same results from that time on again, marked, and then continue its totals."""
+    """It has to keep its results, and continue its totals."""
     if (consumer := plant.choose(dice, REWINDABLE)) is None:
         return
     await burst(plant, dice, dice.randint(2, 8))

@@ -11,7 +11,9 @@ from testing.tests.life.model.history import (
     ARCHIVE,
     EVERYONE,
     FIRST_GATEWAY,
+    HANDLERS,
     QUEUE,
+    SINKS,
     SUMMARIES,
     DeadLetter,
     History,
@@ -57,7 +59,10 @@ def owed(history: History, consumer: str) -> dict[int, float]:
 
 def _begun_at(history: History, consumer: str) -> float:
     """Return when a consumer last had to begin at the first reading."""
-    commands = history.commands_for(consumer, "add", "seek")
+    commands = history.commands_for(consumer, "add")
+    # A pipeline repeats no result.
+    if consumer in (*HANDLERS, *SINKS):
+        commands = history.commands_for(consumer, "add", "seek")
     return max((command.at for command in commands if command.is_confirmed), default=0.0)
 
 

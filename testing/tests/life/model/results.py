@@ -54,7 +54,7 @@ def check_results(history: History) -> Iterator[Violation]:
 
 
 def _check_recomputed(history: History, consumer: str, rows: list[Handled]) -> Iterator[Violation]:
-    """Only marked results repeat a reading. A rewind repeats exactly the results from its time on."""
+    """Only marked results repeat a reading. A rewind changes only results from its time on."""
     first = [row for row in rows if not row.is_recomputed]
     if history.commands_for(consumer, "seek"):
         yield from _check_once(consumer, first)
@@ -71,17 +71,6 @@ def _check_recomputed(history: History, consumer: str, rows: list[Handled]) -> I
             yield Violation("two results", consumer, f"no rewind covers reading {row.reading}")
         elif has_same_order and grams.get(row.reading, row.grams) != row.grams:
             yield Violation("wrong result", consumer, f"reading {row.reading} was recomputed as {row.grams}")
-    owed = {
-        row.reading
-        for rewind in rewinds
-        for row in history.handled
-        if rewind.is_confirmed
-        and row.consumer == consumer
-        and row.at < rewind.at
-        and row.time_ns >= rewind.time_ns
-    }
-    if missing := owed - {row.reading for row in again}:
-        yield Violation("not handled", consumer, f"reading {min(missing)} was not recomputed")
 
 
 def _passes(history: History, consumer: str, rows: list[Handled]) -> list[list[Handled]]:

@@ -104,12 +104,8 @@ class HandlerInputs:
         self.log_reader: LogReader | None = None
         #: Awaited for each batch, when its events are already open.
         self.before_decoding: Callable[[Batch], Awaitable[None]] | None = None
-        #: Returns whether to leave a batch to a later run. It is asked before and after decoding.
-        self.defers: Callable[[Batch, Sequence[Event[Any]]], bool] | None = None
         self.withdrawals: Withdrawals = "never"
         self._scan = CorrectionScan(context.log, context.diagnostics.refusals, route)
-        #: the rewinds whose superseded results it skips
-        self.supersessions = state.commands.supersessions
         start = state.head.offset_in(route, state.offset.offset)
         state.head.address = route.address
         self.move_to(start, exact=state.head.exact)
@@ -144,11 +140,6 @@ class HandlerInputs:
     def found_offset(self) -> ReaderOffset | None:
         """Return the offset, or None if a new consumer has not found its starting point yet."""
         return None if self.is_seeking or self._is_new else self.offset()
-
-    @property
-    def last_entry(self) -> StreamOffset:
-        """The last entry that it has read completely, even if its events are open or deferred."""
-        return self._read.stream_offset
 
     @property
     def is_seeking(self) -> bool:
@@ -217,9 +208,6 @@ class HandlerInputs:
     async def _open(self, batch: Batch, stream_offset: StreamOffset) -> ReadBatch | None:
         opened = OpenBatch(batch, stream_offset, range(batch.first_seq + batch.seen, batch.last_seq + 1))
         self.progress.add(opened)
-        if self._defer(opened, ()):
-            self._count_gaps(batch)
-            return None
         if self.before_decoding is not None:
             await self.before_decoding(batch)
         self._count_gaps(batch)
@@ -229,8 +217,6 @@ class HandlerInputs:
             self._context.diagnostics.refusals.reject("batch", self._route.text)
             self._drop_undecodable(batch, error.what)
             self._close(opened)
-            return None
-        if self._defer(opened, events):
             return None
         await self._learn_versions(batch, events)
         if self._start.again:
@@ -242,16 +228,6 @@ class HandlerInputs:
             self._close(opened)
             return None
         return ReadBatch(self._offer(opened, pending, events), events, invalid)
-
-    def _defer(self, opened: OpenBatch, events: Sequence[Event[Any]]) -> bool:
-        batch = opened.batch
-        if self.defers is None or not self.defers(batch, events):
-            return False
-        if self._start.again:
-            opened.pending = {seq for seq in opened.pending if not self._start.has(batch.source, seq, seq)}
-        self.progress.defer(opened)
-        self._state.changed.set()
-        return True
 
     async def _learn_versions(self, batch: Batch, events: list[Event[Any]]) -> None:
         """Collect the stored corrections, if they decide about these events, which must be open."""
@@ -266,8 +242,7 @@ class HandlerInputs:
     def _unskipped(self, batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
         if not self._provisional:
             events = [event for event in events if not event.provisional]
-        record = self.supersessions.of(batch, self._route, self._context.log.supersessions)
-        if record is not None and (since_ns := record.superseded_ns) < NEVER:
+        if (since_ns := self._context.log.supersessions.superseded_ns(batch)) < NEVER:
             events = [event for event in events if event.time < since_ns]
         if not (rules := self._state.commands.skip_rules):
             return events
@@ -277,7 +252,7 @@ class HandlerInputs:
 
     def end_backlog(self) -> None:
         """Call it when the handler has caught up. Without the broker, there may be further stored events."""
-        if self._context.log.reachable and self.progress.is_idle and not self.progress.has_deferred:
+        if self._context.log.reachable and self.progress.is_idle:
             self._state.commands.expire_skip_rules(self._context.me.clock.physical.now()[0])
             self._state.versions.end_backlog(is_finished=True)
 

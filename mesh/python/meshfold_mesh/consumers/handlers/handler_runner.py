@@ -212,7 +212,6 @@ class HandlerRunner(TaskRunner):
         route = definition.route
         self.definition = definition  # pyright: ignore[reportIncompatibleVariableOverride]
         self.checkpoints = checkpoints
-        self._supersessions = context.log.supersessions
         self._outboxes = context.log.outboxes
         self._outputs = HandlerOutputs(context.durable.attributions)
         self._state: HandlerState = HandlerState(
@@ -585,7 +584,6 @@ class HandlerRunner(TaskRunner):
         await self._stop(SEEK_S)
         state = self._state
         if command.is_downstream:
-            # A sink has already replaced the superseded results.
             state.commands.seek = CommandResult(command.id)
         else:
             state.commands.seek = self._skip_event(command) if command.event else self._move(command)
@@ -621,13 +619,8 @@ class HandlerRunner(TaskRunner):
         if not command.is_forward:
             self.commands.gaps.recompute(command.time_ns or 0)
             self._state.skipped.rewind(command.time_ns or 0)
-            self._apply_supersessions()
         self._state.counters["skipped"] += skipped or 0
         return CommandResult(command.id, skipped)
-
-    def _apply_supersessions(self) -> None:
-        """Skip the results that rewinds have superseded so far."""
-        self.commands.supersessions.apply(self.definition.inputs, self._supersessions)
 
     # Reports
 

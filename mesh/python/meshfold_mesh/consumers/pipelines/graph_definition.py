@@ -358,7 +358,7 @@ class GraphDefinition(TaskDefinition):
                 clock,
                 context.diagnostics.problems,
                 shares=producer_shares(context, spec.name, checkpoints),
-                repeats=ResultRepeats.of(context, spec, checkpoints, supersedes=head.is_recomputing),
+                repeats=ResultRepeats.of(context, spec, checkpoints),
                 name_of=context.log.name_of,
                 has_predecessors=checkpoints.is_local and context.me.predecessors is not None,
                 is_shreddable=context.log.is_shreddable,

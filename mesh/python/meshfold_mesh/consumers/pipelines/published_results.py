@@ -9,7 +9,6 @@ from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.pipelines.rebuild.added_results import AddedResults
 from meshfold_mesh.consumers.pipelines.rebuild.closed_windows import ClosedWindows
-from meshfold_mesh.consumers.pipelines.rebuild.kept_results import KeptResults
 from meshfold_mesh.consumers.pipelines.rebuild.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepeats
@@ -17,8 +16,10 @@ from meshfold_mesh.consumers.pipelines.rebuild.window_cuts import WindowCuts
 from meshfold_mesh.consumers.pipelines.replay import Replay
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
+from meshfold_mesh.consumers.ranges import ALL_KEYS, key_text
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
+from meshfold_native import batch_events
 
 __all__ = ("PublishedResults",)
 
@@ -37,16 +38,20 @@ class PublishedResults:
     ) -> None:
         self._spec = spec
         self._head = head
-        self._rewind = rewind = replay.rewind
+        self._rewind = replay.rewind
+        self._rewound = replay.rewound
         self._backfill = replay.backfill
         self._commands = commands
         self.repeats: Final = repeats
-        self.kept: Final = KeptResults(spec.outputs, saved, commands.gaps, rewind)
         self.closed: Final = ClosedWindows(spec.outputs, saved)
         self.cuts: Final = WindowCuts(spec.outputs, saved)
-        if rewind is not None and not rewind.is_silent:
-            self.closed.clear()
-            self.cuts.keep_before(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
+        if replay.rewound is not None:
+            self.cuts.remove(replay.rewound)
+            if replay.rewound.keys == ALL_KEYS:
+                self.closed.clear()
+        #: Their backpressure compares the numbers in the graph with those that were published, so a rewind
+        #: publishes all results, which their readers skip.
+        self._ports = {port.route.address for port in spec.remote_ports if port.is_output}
         self._filter = self._result_filter()
         self._added: AddedResults | None = None
 
@@ -78,17 +83,23 @@ class PublishedResults:
 
     def _result_filter(self) -> ResultFilter | None:
         times = [own.since_ns for own in (self._backfill, self._rewind) if own and own.since_ns is not None]
-        if not times:
+        if not times and self._rewind is None:
             return None
         continued = self._rewind.continued if self._rewind is not None and self._backfill is None else {}
         continued = continued | dict.fromkeys(self._continued_by_key, ALL_TIMES)
+        if self._rewound is not None:
+            times.append(self._head.recomputed_ns)
+            continued = {route.address: ALL_TIMES for route in self._spec.reported_outputs}
+        if self._rewind is not None:
+            continued |= dict.fromkeys(self._ports, ALL_TIMES)
         since_ns = {
-            route: min(
-                max(times), continued.get(route.address, END_OF_TIME_NS), self.kept.since_ns(route.address)
-            )
+            route: min(max(times), continued.get(route.address, END_OF_TIME_NS))
             for route in self._spec.outputs
         }
-        return ResultFilter(since_ns, self._head.incarnation, self._head.numbers, os.urandom(8))
+        incarnation = self._head.incarnation
+        return ResultFilter(
+            since_ns, incarnation, self._head.numbers, incarnation if self._ports else os.urandom(8)
+        )
 
     def renumbered(self, corrections: list[OutputBatch]) -> list[OutputBatch]:
         """Return the results of a repair, none of which repeats a stored one."""
@@ -103,7 +114,15 @@ class PublishedResults:
             return set()
         return self.repeats.repeats_in(output, self._commands.gaps)
 
-    def select(self, outputs: list[OutputBatch], graph: Graph, now_ns: int) -> list[OutputBatch]:
+    def _outside_of_rewind(self, output: OutputBatch) -> set[int]:
+        rewound = self._rewound
+        if rewound is None or output.address in self._ports:
+            return set()
+        route = next(route for route in self._spec.outputs if route.address == output.address)
+        events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
+        return {event.seq for event in events if not rewound.has(key_text(event), event.time)}
+
+    def select(self, outputs: list[OutputBatch], graph: Graph) -> list[OutputBatch]:
         """Return the results to publish, with their taints."""
         continued = self._continued_by_key
         repeats = [
@@ -113,7 +132,7 @@ class PublishedResults:
             for output in outputs
         ]
         for output, omitted in zip(outputs, repeats, strict=True):
-            omitted.update(self.kept.omitted_in(output, now_ns))
+            omitted.update(self._outside_of_rewind(output))
             omitted.update(() if self._added is None else self._added.repeats_in(output))
         if self._filter is None and any(repeats):
             since_ns = dict.fromkeys(self._spec.outputs, ALL_TIMES)
@@ -129,7 +148,7 @@ class PublishedResults:
             repeated = {output.address for output in outputs}
             if self._rewind.is_silent:
                 # The earlier version may have closed these windows, and filtered out their results.
-                repeated &= self._spec.filtered_outputs
+                repeated &= self._spec.filtered_outputs | self._ports
             marks = ResultMarks(recomputed=dict.fromkeys(repeated, END_OF_TIME_NS))
         if self.repeats is not None:
             outputs = [self.repeats.tainted(output) for output in outputs]

@@ -6,13 +6,13 @@ from typing import Final
 from meshfold_core.graph import Graph
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.pipelines.analysis.lookback import window_ns
+from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
-from meshfold_mesh.consumers.pipelines.rebuild.rewind_backlog import RewindBacklog
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Range
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS, SkipRule
 from meshfold_mesh.durable import ReaderOffset
-from meshfold_mesh.protocol.consumers import ConsumerCommand
 from meshfold_native import (
     Gap,
 )
@@ -46,7 +46,13 @@ class Replay:
         head.is_replaying |= bool(self.new_inputs) or not head.has_offset
         #: The offset up to which a rebuild replays, if that includes the new inputs.
         self.extended_offset: ReaderOffset | None = None
-        self.backlog = RewindBacklog.of(saved)
+        #: The results that this run changes, if it is the rewind of an operator.
+        self.rewound: Range | None = None
+        if (rewind := self.rewind) is not None and not rewind.is_silent:
+            known = Repairs.saved_in(saved)
+            limits = (known and known[0].rewind_limits) or Range(ALL_KEYS, FIRST_NS, LAST_NS)
+            times_ns = (own.since_ns for own in (rewind, head.backfill) if own and own.since_ns is not None)
+            self.rewound = limits._replace(since_ns=max(times_ns, default=FIRST_NS))
 
     def _apply_since(self, now_ns: int) -> None:
         """Start a new task at its event time, if any."""
@@ -63,32 +69,16 @@ class Replay:
 
     @property
     def is_silent(self) -> bool:
-        """Whether this run is a rewind that repeats no result."""
+        """Whether this run is a rewind that changes no result."""
         return self.rewind is not None and self.rewind.is_silent
 
     def include_new_inputs(self, offset: ReaderOffset) -> None:
         """Let a rebuild replay up to an offset that also covers `new_inputs`."""
         self.extended_offset = offset
 
-    def watch_backlog(self, command: ConsumerCommand) -> None:
-        """Note whether the input that a rewind leaves out turns out to be late."""
-        self.backlog = RewindBacklog.before(command, self.backlog)
-
-    def forget_backlog(self) -> None:
-        """Do not repeat the last rewind."""
-        self.backlog = None
-
-    @property
-    def parts(self) -> dict[str, bytes]:
-        """Its contribution to a checkpoint."""
-        return {} if self.backlog is None else self.backlog.parts
-
     def without_kept_results(self, gaps: Iterable[Gap], graph: Graph) -> Iterator[Gap]:
         """Yield the gaps of a rewind. Expired input is no gap for the results that it keeps."""
-        assert self.rewind is not None
-        since_ns = self.rewind.since_ns
-        if self.rewind.is_silent:
-            since_ns = min((ns + 1 for ns in self._head.marks.newest.values()), default=None)
+        since_ns = min((ns + 1 for ns in self._head.marks.newest.values()), default=None)
         for gap in gaps:
             if since_ns is None or gap.cause != "before_start" or gap.until_ns is None:
                 yield gap

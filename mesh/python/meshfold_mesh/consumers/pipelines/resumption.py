@@ -14,7 +14,7 @@ from msgspec import structs
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import Invalid
+from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import REWOUND, Invalid
 from meshfold_mesh.consumers.pipelines.corrections.past import Past
 from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.rebuild.new_inputs import offset_up_to
@@ -28,7 +28,6 @@ from meshfold_mesh.consumers.resume_point import TaskResumePoint, trimmed
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable import ReaderOffset
-from meshfold_mesh.protocol.supersessions import ALL_TIMES
 
 __all__ = ("resumed_parts", "summarize")
 
@@ -45,9 +44,10 @@ class PipelineSummary(msgspec.Struct, array_like=True):
     #: `Rewind.since_ns` of an unfinished rewind, and of a backfill
     rewound_ns: int | None
     backfill_ns: int | None
+    recomputed_ns: int
     widths_ns: dict[str, int]
     past: Past | None
-    #: for each output, one range for all that wait for a repair, and one for those that are open
+    #: for each output, one range of each `Invalid.kind`
     invalid: list[Invalid]
 
 
@@ -55,10 +55,11 @@ _SUMMARY: Final = Codec("pipeline.summary", PipelineSummary, since=CORRECTIONS_L
 
 
 def _merged(ranges: Iterable[Invalid]) -> list[Invalid]:
-    merged: dict[tuple[str, bool], Invalid] = {}
+    merged: dict[tuple[str, bool, bool], Invalid] = {}
     for own in ranges:
-        wide = structs.replace(own, results=own.results._replace(keys=ALL_KEYS), attempts=0)
-        merged.setdefault((own.output, own.state == "open"), wide).include(wide)
+        keys = own.results.keys if own.producer == REWOUND else ALL_KEYS
+        wide = structs.replace(own, results=own.results._replace(keys=keys), attempts=0)
+        merged.setdefault(own.kind, wide).include(wide)
     return list(merged.values())
 
 
@@ -72,13 +73,13 @@ def summarize(
     elif not head.has_offset:
         return None
     past, invalid = Repairs.saved_in(saved) or (None, [])
-    rewound_ns = head.recomputed_ns if head.is_recomputing else END_OF_TIME_NS
     summary = PipelineSummary(
         start=head.start and trimmed(head.first_offset).encode(),
         stored_ns=head.stored_ns,
         newest=head.marks.newest,
         since_ns=offset.since_ns or 0,
-        rewound_ns=None if rewound_ns == ALL_TIMES else rewound_ns,
+        rewound_ns=END_OF_TIME_NS if head.rewind is None else head.rewind.since_ns,
+        recomputed_ns=head.recomputed_ns,
         backfill_ns=None if head.backfill is None else head.backfill.since_ns,
         widths_ns=saved_widths(saved),
         past=past,
@@ -113,7 +114,7 @@ async def resumed_parts(
         is_replaying=True,
     )
     if not rewind.is_silent:
-        head.recompute(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
+        head.recompute(summary.recomputed_ns)
     for address, before_ns in summary.widths_ns.items():
         after_ns = spec.widths_ns.get(address, before_ns)
         if after_ns != before_ns and not is_widened(before_ns, after_ns):

@@ -5,6 +5,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.problems import Problems
@@ -21,6 +23,7 @@ from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
+from meshfold_mesh.consumers.pipelines.corrections.replayed_results import ReplayedResults
 from meshfold_mesh.consumers.pipelines.gaps.gap_recorder import GapRecorder
 from meshfold_mesh.consumers.pipelines.gaps.rebuild_gaps import RebuildGaps
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorsTask
@@ -38,6 +41,7 @@ from meshfold_mesh.consumers.recent_losses import record_losses
 from meshfold_mesh.delivery.input_time import input_time_of
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_native import (
+    as_first_versions,
     batch_times,
     correct_table,
     event_gap,
@@ -53,6 +57,11 @@ __all__ = ("TaskGraph",)
 _COUNTED_ONCE: Final = ("late", "invalid", "missed", "recovered")
 #: How long progress reports wait for the repair of a provisional result.
 REPORTS_HELD_NS: Final = 30 * 10**9
+
+
+def _intermediate_tags(spec: TaskSpec) -> list[bytes]:
+    stored = {*spec.inputs, *spec.live_inputs, *(route for route in spec.outputs if route.has_history)}
+    return [route.tag for route in (*spec.routes, *spec.outputs) if route not in stored]
 
 
 class TaskGraph:
@@ -102,8 +111,7 @@ class TaskGraph:
         )
         self.graph: Final = graph
         self._numbers = RouteNumbers(spec, graph)
-        stored = {*spec.inputs, *spec.live_inputs, *(route for route in spec.outputs if route.has_history)}
-        set_intermediate(graph, [route.tag for route in (*spec.routes, *spec.outputs) if route not in stored])
+        set_intermediate(graph, _intermediate_tags(spec))
         if problems is not None:
             graph.problems = problems.part(spec.name.text)
         self.counters: Final = Counter(head.counters)
@@ -156,6 +164,7 @@ class TaskGraph:
 
         self._wall_ns: Callable[[], int] = lambda: clock.now()[0]
         self.repairs: Final = Repairs(graph, saved, self.counters, self._wall_ns)
+        self.replayed: Final = self._replayed_results()
         self._has_predecessors = has_predecessors and not saved
         #: whether the state is that of another version of the program
         self.is_edited = False
@@ -185,6 +194,16 @@ class TaskGraph:
             now_ns=lambda: clock.now()[0],
         )
 
+    def _replayed_results(self) -> ReplayedResults | None:
+        if (rewound := self.replay.rewound) is None:
+            return None
+        saved, first = (
+            {name: seen.ranges for name, seen in offset.sources.items() if seen.ranges}
+            for offset in (self.offset.offset or ReaderOffset(), self.head.first_offset)
+        )
+        routes = self.spec.reported_outputs
+        return ReplayedResults(self.graph, routes, rewound, self.repairs, is_whole=saved == first)
+
     def start_repairs(self) -> None:
         """Correct the results from now on, if the format level permits it. Idempotent."""
         repairs = self.repairs
@@ -200,6 +219,9 @@ class TaskGraph:
         if past.producer != self._checkpoints.producer:
             # They were promised to be final, or another producer has published them.
             past.closed_ns = max(past.closed_ns, next_ns)
+            repairs.end_rewind()
+            if self._has_predecessors or not repairs.is_new:
+                past.foreign_ns = max(past.foreign_ns, next_ns)
             if newest_ns is not None:
                 past.record_time(0, 0)
             if self.head.stored_ns:
@@ -216,9 +238,8 @@ class TaskGraph:
         past.producer = self._checkpoints.producer
         past.version = task.wiring.program
         repairs.closed_after_ns = self.spec.closed_after_ns
-        repairs.is_rebuilding = self.replay.is_silent
-        if (rewind := self.replay.rewind) is not None and not rewind.is_silent:
-            repairs.rewound_ns = rewind.since_ns or FIRST_NS
+        repairs.is_rebuilding = self.replay.rewind is not None
+        repairs.rewound_ns = None if self.replay.rewound is None else self.replay.rewound.since_ns
         repairs.start(task.wiring, has_side_effects=task.has_side_effects)
 
     def take_revisions(self, route: Route[Any], events: Sequence[Event[Any]]) -> None:
@@ -300,7 +321,7 @@ class TaskGraph:
     def report_s(self) -> float:
         """The seconds after which a checkpoint should release a progress report, or infinity."""
         progress = self.task.progress
-        is_held = self.replay.is_silent or self._awaits_repair
+        is_held = self.replay.rewind is not None or self._awaits_repair
         return math.inf if progress is None or is_held else progress.checkpoint_s
 
     @property
@@ -309,8 +330,18 @@ class TaskGraph:
         since_ns = self.repairs.waiting_since_ns("awaited") if self.repairs.invalid else None
         return since_ns is not None and self._wall_ns() - since_ns < REPORTS_HELD_NS
 
-    def _results(self, *, is_prompt: bool) -> list[OutputBatch]:
-        """Take the live results, and then the corrections."""
+    def _corrections(self) -> list[OutputBatch]:
+        room_bytes = self.outputs.room_bytes
+        pending = None if self.replayed is None else self.replayed.pending
+        if pending is None or pending.is_done:
+            return self.repairs.publish(room_bytes, self.outputs.take)
+        outputs = pending.publish(room_bytes, {}, (), self.outputs.take, keeps_origins=False)
+        if self.repairs.has_started:
+            return outputs
+        return [replace(output, meta=as_first_versions(output.meta)) for output in outputs]
+
+    def _results(self, *, is_prompt: bool) -> tuple[list[OutputBatch], list[OutputBatch]]:
+        """Take the live results and the corrections. The second list has those that a rewind withholds."""
         repairs = self.repairs
         self.start_repairs()
         repairs.collect()
@@ -319,10 +350,19 @@ class TaskGraph:
             for output in live:
                 repairs.past.record_time(batch_times(output.meta)[2], self._captured_ns)
             self._captured_ns = self.head.stored_ns
-        live = self.results.select(live, self.graph, self._clock.now()[0])
+        withheld: list[OutputBatch] = []
+        if (replayed := self.replayed) is not None and not replayed.is_complete:
+            repeats = self.results.repeats
+            withheld = [
+                own if repeats is None else repeats.tainted(own)
+                for own in live
+                if own.address in replayed.outputs
+            ]
+            live = [own for own in live if own.address not in replayed.outputs]
+            replayed.add(withheld)
+        live = self.results.select(live, self.graph)
         live = [repairs.hold_back(output, is_prompt=is_prompt) for output in live]
-        corrections = repairs.publish(self.outputs.room_bytes, self.outputs.take)
-        return [*live, *self.results.renumbered(corrections)]
+        return [*live, *self.results.renumbered(self._corrections())], withheld
 
     def capture(
         self, parts: SavedParts, offset: ReaderOffset | None, *, whole: bool, is_prompt: bool = False
@@ -336,10 +376,10 @@ class TaskGraph:
         """
         head = self.head
         repeats = self.results.repeats
-        outputs = self._results(is_prompt=is_prompt)
+        outputs, withheld = self._results(is_prompt=is_prompt)
         if outputs:
             self.counters["published"] += sum(output.count for output in outputs)
-        gaps = self.rebuild.reports_before(outputs, self.results.kept.backfilled_until_ns)
+        gaps = self.rebuild.reports_before(outputs if self.replayed is None else ())
         if (progress := self.task.progress) is not None:
             if repeats is not None and repeats.needs_reset and self.replay.rewind is None:
                 repeats.needs_reset = False
@@ -349,14 +389,16 @@ class TaskGraph:
             is_held = self._awaits_repair
             with_reports = progress.around(outputs, is_held=is_held)
             self.repairs.record_checkpoint(has_report=not is_held and len(with_reports) > len(outputs))
-            outputs = outputs if self.replay.is_silent else with_reports
+            if self.replayed is not None:
+                self.replayed.add_reports(own for own in with_reports if not own.count)
+            outputs = with_reports if self.replay.rewind is None else outputs
         outputs = [*gaps, *self.recorder.take_reports(), *outputs]
         if repeats is not None:
             outputs = [*repeats.take_reports(), *outputs]
         outputs = head.with_positions(outputs, self._checkpoints.producer, self._clock.now()[0])
         head.steady_ns = self._clock.now()[1]
         head.has_offset = offset is not None
-        self.recorder.record(outputs)
+        self.recorder.record([*withheld, *outputs])
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
         if self.replay.rewind is not None:
@@ -369,8 +411,6 @@ class TaskGraph:
         return {
             **parts,
             **self.dead.save(whole=whole),
-            **self.results.kept.parts,
-            **self.replay.parts,
             **self.commands.parts,
             **head.parts,
             **self.results.closed.parts,

@@ -58,8 +58,9 @@ class TaskHeader(msgspec.Struct, array_like=True):
     stored_ns: int = 0
     #: If the next run begins a new incarnation, as after a rewind: its state id.
     next_state_id: bytes = b""
-    #: See `TaskProgress`.
+    #: The time from which the last rewind may withdraw results. Earlier ones may depend on expired input.
     recomputed_ns: int = NEVER
+    #: See `TaskProgress`.
     is_recomputing: bool = False
     #: It changes at the end of a rewind or a rebuild, when the task knows all origins that it still has.
     epoch_seed: bytes = b""
@@ -114,7 +115,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
         return ReaderOffset.decode(self.start) if self.start else ReaderOffset()
 
     def recompute(self, since_ns: int) -> None:
-        """Have the results of the next run supersede the earlier ones from an event time on."""
+        """Record that an operator rewinds the task. See `recomputed_ns`."""
         self.next_state_id = os.urandom(STATE_ID_BYTES)
         self.recomputed_ns = since_ns
         self.is_recomputing = True

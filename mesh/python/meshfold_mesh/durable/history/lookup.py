@@ -56,6 +56,8 @@ class EventLookup:
         self._first_seq: dict[RunKey, int] = {}
         self._lacks_key = False
         self._has_expired = False
+        #: after `erased`: the ids of the results that were replaced or withdrawn
+        self.obsolete: set[str] = set()
 
     async def run(self, take: Callable[[StoredEvent], object]) -> dict[str, Missing]:
         """Pass each event that is found to a function, and return why the others are missing.
@@ -87,6 +89,8 @@ class EventLookup:
             return (await collect_corrections(scanner, index, selection))[0]
 
         versions = await scanner.run(query)
+        results = (stored.event for stored in found if stored.event.operator is not None)
+        self.obsolete = {event.id for event in results if not (event.withdrawn or versions.is_current(event))}
         places = {(event.full_key, event.time) for event in versions.erasures}
         return {
             event.id

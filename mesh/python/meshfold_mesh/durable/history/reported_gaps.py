@@ -75,7 +75,7 @@ class ReportedGaps(msgspec.Struct, array_like=True):
     def record(
         self, report: Batch, selection: Selection, device: str | None, superseded_ns: int
     ) -> dict[bytes, int]:
-        """Apply a progress report. Return the sources of its selected gaps with the reason `tainted`.
+        """Apply a progress report. Return the sources of its selected gaps, other than outages.
 
         :param device: what the placeholders of the route stand for
         :param superseded_ns: the time from which a rewind has replaced the results of its producer
@@ -87,7 +87,7 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         if superseded_ns < NEVER:
             content = limit_report(content, superseded_ns, report.stored_ns)
         gaps = report_gaps(content, report.producer, device)
-        sources = gap_sources(content) if any(gap.cause == "tainted" for gap in gaps) else {}
+        sources = gap_sources(content) if gaps else {}
         selected: dict[bytes, int] = {}
         for gap in gaps:
             # 1. This report of the gap replaces the previous one.
@@ -106,7 +106,7 @@ class ReportedGaps(msgspec.Struct, array_like=True):
             is_selected = not gap.is_filled and selection.overlaps(gap.since_ns, gap.until_ns)
             reason: GapReason = msgspec.convert(_REASONS.get(gap.cause, gap.cause), GapReason)
             new = _Reported(report.route.text, reason, gap.since_ns, gap.until_ns, gap_device, key, gap.root)
-            if reason == "tainted" and is_selected:
+            if is_selected and gap.id in sources:
                 selected[name] = sources[gap.id]
             if reason == "not_measured":
                 self._record_outage(name + report.route.tag, new, is_selected=is_selected)
@@ -144,8 +144,8 @@ class ReportedGaps(msgspec.Struct, array_like=True):
         else:
             self.known.setdefault(new.reason.encode(), new).include(new)
 
-    def omissions_of(self, producer: bytes, sources: Mapping[bytes, int]) -> dict[tuple[int, int], Gap]:
-        """Return the gaps with the reason `tainted`, by the source and the id in their report.
+    def reported_by(self, producer: bytes, sources: Mapping[bytes, int]) -> dict[tuple[int, int], Gap]:
+        """Return the gaps of a producer, by the source and the id in their report.
 
         :param sources: what `record` has returned
         """

@@ -6,6 +6,7 @@ A producer may correct its own events. Any other author proves its right by the 
 |---|---|
 | has `corrects` for the route | is in the group of the correctors |
 | replaces the producer, or is a replica of the same member | is in the group of that producer's successors |
+| rewinds a pipeline that has had the producer | likewise |
 | runs a task whose results a predecessor has published | has that task's seed |
 | may use the producer id of the first version | has the seed of that as its incarnation |
 

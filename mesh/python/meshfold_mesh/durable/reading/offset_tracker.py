@@ -63,9 +63,6 @@ class OffsetTracker:
     def __init__(self) -> None:
         self._open: dict[OpenBatch, None] = {}
         self._size_bytes = 0
-        #: the events that are left to a later reader, by source, and the last entry before all of them
-        self._deferred: dict[bytes, list[UnfinishedRange]] = {}
-        self._before_deferred = StreamOffset()
         register_invariants(self)
 
     def check_invariants(self) -> None:
@@ -79,13 +76,8 @@ class OffsetTracker:
 
     @property
     def is_idle(self) -> bool:
-        """Whether every event is finished or deferred."""
+        """Whether every event is finished."""
         return not self._open
-
-    @property
-    def has_deferred(self) -> bool:
-        """Whether events are left to a later reader."""
-        return bool(self._deferred)
 
     @property
     def is_full(self) -> bool:
@@ -105,30 +97,8 @@ class OffsetTracker:
             del self._open[opened]
             self._size_bytes -= opened.size_bytes
 
-    def defer(self, opened: OpenBatch) -> None:
-        """Leave the pending events of the last batch to the next reader of `offset`, and free the batch.
-
-        Consecutive events of a source take no further memory.
-        """
-        for events in opened.unfinished():
-            if not self._deferred:
-                self._before_deferred = opened.stream_offset
-            own = self._deferred.setdefault(events.source, [])
-            if own and own[-1].last + 1 == events.first and bool(own[-1].entry_seq) == bool(events.entry_seq):
-                own[-1] = own[-1]._replace(last=events.last)
-            else:
-                own.append(events)
-        self.remove(opened)
-
     def offset(self, read: ReaderOffset) -> ReaderOffset:
         """Return the offset that covers everything that was read, except the unfinished events."""
         stored = [opened for opened in self._open if opened.pending]
         unfinished = [events for opened in stored for events in opened.unfinished()]
-        starts = [opened.stream_offset for opened in stored[:1]]
-        if self._deferred:
-            unfinished += (events for own in self._deferred.values() for events in own)
-            unfinished.sort(key=lambda events: events.entry_seq)
-            starts.append(self._before_deferred)
-        if not starts:
-            return read
-        return read.without(min(starts, key=lambda start: (start.time_ns, start.seq)), unfinished)
+        return read.without(stored[0].stream_offset, unfinished) if stored else read

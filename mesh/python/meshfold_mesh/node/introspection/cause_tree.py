@@ -76,7 +76,7 @@ class CauseTree:
         return trees
 
     def _unless_removed(self, result: StoredCause, tree: Cause) -> Cause:
-        """No repair reaches a superseded result, so it goes with its input."""
+        """No repair reaches an obsolete result, so it goes with its input."""
         for cause in tree.causes if result.is_superseded else ():
             if isinstance(cause, RemovedCause):
                 return RemovedCause.of(tree.event, tree.route, cause.removed)

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import structs
@@ -42,6 +42,7 @@ class StoredCause(NamedTuple):
     is_located: bool = False
     #: False if its route has mirrors, so that nodes may know it whatever the reason why it is missing
     is_final: bool = True
+    #: whether it is a result that was superseded, replaced or withdrawn
     is_superseded: bool = False
 
 
@@ -215,7 +216,7 @@ class StoredCauses:
             for event_id in await lookup.erased(events)
         }
         unnamed = [
-            (_cause_of(stored), stored.event.producer, stored.writer, stored.is_copy)
+            (_cause_of(stored, lookup.obsolete), stored.event.producer, stored.writer, stored.is_copy)
             for stored in events
             if stored.event.id not in results
         ]
@@ -258,7 +259,7 @@ def _unknown(ids: list[str], **fields: Any) -> dict[str, StoredCause]:
     return {event_id: StoredCause(structs.replace(unknown_event(event_id), **fields)) for event_id in ids}
 
 
-def _cause_of(stored: StoredEvent) -> StoredCause:
+def _cause_of(stored: StoredEvent, obsolete: Container[str]) -> StoredCause:
     event = stored.event
     cause = (ProvisionalCause if event.provisional else Cause)(
         event=event.id,
@@ -282,5 +283,5 @@ def _cause_of(stored: StoredEvent) -> StoredCause:
         tuple(event.parent_ranges),
         event.causality,
         is_located=True,
-        is_superseded=stored.is_superseded,
+        is_superseded=stored.is_superseded or event.id in obsolete,
     )

@@ -23,7 +23,7 @@ from meshfold_security import Identity, Keyring
 if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.queues import Queues
     from meshfold_mesh.consumers.registry import ConsumerRegistry
-    from meshfold_mesh.consumers.runner import TaskRunner
+    from meshfold_mesh.consumers.runner import TaskRunner, WithdrawResults
     from meshfold_mesh.consumers.task_client import TaskClient
     from meshfold_mesh.durable.lazy_log import LazyLog
 
@@ -46,6 +46,7 @@ class ConsumerRuntime:
         voters: VoterClient,
         discovery: Discovery,
         store: LazyLog,
+        withdraw_results: WithdrawResults,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -61,6 +62,7 @@ class ConsumerRuntime:
         self._discovery = discovery
         self.waiting = WaitingOrigins(me, trust.directory, discovery)
         self._store = store
+        self._withdraw_results = withdraw_results
         self._consumers: ConsumerRegistry | None = None
         self._queues: Queues | None = None
         #: Guards the creation of both components, because any thread may be the first to use them.
@@ -90,6 +92,7 @@ class ConsumerRuntime:
             FairScheduler(),
             self._ask_reader,
             self.waiting,
+            self._withdraw_results,
         )
         return ConsumerRegistry(host, self._consumers_scope, self._responder)
 

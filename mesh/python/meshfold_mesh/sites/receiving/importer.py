@@ -81,8 +81,6 @@ class ChannelImporter:
         self._released_seq = 0
         #: outages of the connection to the broker before the last entry
         self._outages = -1
-        #: the bundles that precede the recorded route statement, unless the voters know that they are stored
-        self._before_statement: int | None = None
 
     @property
     def unchecked(self) -> list[tuple[int, bytes]]:
@@ -215,23 +213,13 @@ class ChannelImporter:
                     contents.lost = 0
 
     async def _record_statement(self) -> None:
-        """Hand the newest route statement to the voters, before any later bundle is stored.
-
-        If it has overtaken bundles, that is repeated after them, because they may be results of a rewind.
-        """
+        """Hand the newest route statement to the voters, before any later bundle is stored."""
         channel = self._channel
         number = channel.route_statement
-        before = number - 1 if number else self._before_statement
-        if before is None:
-            # The journal does not keep the number of a statement that was recorded.
-            before = max(channel.head.bundles, channel.statement.head.bundles)
-        is_ahead = False
         if (bundle := self._journal.route_statement(channel)) is not None:
-            is_ahead = channel.done < before
-            query = RecordStatement(self.mirror.address, bundle.voucher, unpack(bundle.frames)[0], is_ahead)
+            query = RecordStatement(self.mirror.address, bundle.voucher, unpack(bundle.frames)[0])
             if refused := (await self._voters.ask(SITE_STATEMENT, query)).refused:
                 self._journal.totals.reject(refused)
-        self._before_statement = before if is_ahead else None
         if channel.route_statement == number:
             channel.route_statement = 0
 
@@ -264,9 +252,6 @@ class ChannelImporter:
             while channel.route_statement:
                 await self._record_statement()
             number = journal.unstored(channel)
-            if self._before_statement is not None and channel.done >= self._before_statement:
-                await self._record_statement()
-                continue
             if number is None:
                 working()
                 await self._wait(producer_id, declared)

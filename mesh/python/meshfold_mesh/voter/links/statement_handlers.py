@@ -71,7 +71,7 @@ class StatementHandlers:
         except FrameRejected as error:
             return StatementResponse(error.reason)
         async with self._recording:
-            await self._store.record_statement(mirror, statement, hlc, is_ahead=query.is_ahead)
+            await self._store.record_statement(mirror, statement, hlc)
         return StatementResponse()
 
     def _verified(self, query: RecordStatement, mirror: Address) -> tuple[RouteStatement, Stamp]:

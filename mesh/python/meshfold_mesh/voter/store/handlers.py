@@ -29,7 +29,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Call, Empty
 from meshfold_mesh.protocol.commit_numbers import LEASE_COMMITS
-from meshfold_mesh.protocol.consumers import CONSUMER_SYNC, ListedTask, SyncTask
+from meshfold_mesh.protocol.consumers import ListedTask
 from meshfold_mesh.protocol.latest_routes import has_snapshots
 from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, SITES_MAX, LocatedRoute, LocateRoute
 from meshfold_mesh.protocol.purge import (
@@ -190,7 +190,6 @@ class StoreHandlers:
             revocations=self._revocations,
             supersessions=self._supersessions,
             writers=writers,
-            recomputing=lambda: self._tasks.recomputing(),
         )
         self.backlog_times = BacklogTimes(self._catalog, self._streams, self._stored)
         self.retirement_gaps = RetirementGapFinder(self._catalog, self._streams, self._revocations)
@@ -251,8 +250,7 @@ class StoreHandlers:
             quotas=self._quotas,
             stored=self._stored,
             catalog=self._catalog,
-            supersessions=self._supersessions,
-            store_statement=lambda address: self._monitor(address).store_statement(address),
+            on_rewound=self._groups.due.set,
             is_behind=lambda address: self._monitor(address).is_behind,
             count_until_now=self._count_until_now,
             request_work=self._request_work,
@@ -274,13 +272,10 @@ class StoreHandlers:
         """See `ConsumerRecords.all`."""
         return await self._tasks.all()
 
-    async def record_statement(
-        self, mirror: Address, statement: RouteStatement, hlc: Stamp, *, is_ahead: bool
-    ) -> None:
-        """Record a verified statement of another site, and tell the tasks that its supersessions concern.
+    async def record_statement(self, mirror: Address, statement: RouteStatement, hlc: Stamp) -> None:
+        """Record a verified statement of another site.
 
         :param hlc: its timestamp
-        :param is_ahead: see `RecordStatement`
         :raises WiringError: if the mirror is not declared
         :raises TooLarge: see `SupersessionRecords.add`
         """
@@ -291,16 +286,7 @@ class StoreHandlers:
             usage = ledger.usage(mirror.text)
             if record_offline_writers(usage, statement.writers, hlc, now_ns):
                 await ledger.save_usage(mirror.text)
-            has_changed = False
-            if hlc >= usage.mirror.offline_writers_hlc:
-                # First, so that no sink takes a new supersession for that of a finished rewind.
-                has_changed = await self._supersessions.mark_mirror(
-                    mirror.text,
-                    is_recomputing=statement.is_recomputing or (is_ahead and bool(statement.supersessions)),
-                )
-            has_changed |= await self._supersessions.add(mirror.text, "", statement.supersessions)
-        for task in await self._tasks.readers_of(mirror) if has_changed else ():
-            self._notify(bytes.fromhex(task.node_id), CONSUMER_SYNC, SyncTask(task.name, task.task))
+            await self._supersessions.add(mirror.text, statement.supersessions)
 
     def changelogs(self) -> list[str]:
         """Return the addresses of the changelogs of all tasks that consumers have.

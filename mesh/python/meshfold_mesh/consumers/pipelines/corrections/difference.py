@@ -8,6 +8,7 @@ from typing import Any, Final, Literal, NamedTuple, cast
 from meshfold_core.model.event import Event
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.registry import Taint
+from meshfold_mesh.consumers.ranges import span_of
 
 __all__ = (
     "Change",
@@ -16,6 +17,7 @@ __all__ = (
     "is_partial",
     "updates_between",
     "with_earlier_versions",
+    "without_overlaps",
 )
 
 #: Sums in another order differ by less than this share.
@@ -137,6 +139,19 @@ def updates_between(shown: Iterable[Event[Any]], results: Iterable[Event[Any]]) 
             yield change
         elif change.is_new_value and change.event.result_id is not None:
             yield change._replace(kind="update")
+
+
+def without_overlaps(changes: Iterable[Change], staying: Iterable[Event[Any]]) -> list[Change]:
+    """Omit the additions that overlap an obsolete result which cannot be withdrawn."""
+    spans = defaultdict[FullKey, list[tuple[int, int]]](list)
+    for event in staying:
+        spans[event.full_key].append(span_of(event))
+
+    def overlaps(event: Event[Any]) -> bool:
+        first_ns, last_ns = span_of(event)
+        return any(first <= last_ns and first_ns <= last for first, last in spans.get(event.full_key, ()))
+
+    return [own for own in changes if own.kind != "addition" or not overlaps(own.event)]
 
 
 def with_earlier_versions(changes: Sequence[Change], withdrawn: Iterable[Event[Any]]) -> list[Change]:

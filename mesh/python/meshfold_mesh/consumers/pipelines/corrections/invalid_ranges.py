@@ -18,7 +18,7 @@ import msgspec
 
 from meshfold_mesh.consumers.ranges import LAST_NS, Keys, Range
 
-__all__ = ("ERASED", "RANGES_MAX", "SHARED_READ_MIN", "Invalid", "InvalidRanges")
+__all__ = ("ERASED", "RANGES_MAX", "REWOUND", "SHARED_READ_MIN", "Invalid", "InvalidRanges")
 
 RANGES_MAX: Final = 1024
 #: The first and the longest wait between an invalidation and its repair.
@@ -28,6 +28,9 @@ WAIT_NS_MAX: Final = 60 * 10**9
 SHARED_READ_MIN: Final = 16
 #: Takes the place of the producer of an erasure. Merged ranges keep it.
 ERASED: Final = b"erased"
+#: That of a rewind, which also changes closed results and those of earlier versions. Such a range is merged
+#: only with its like, and is repaired alone. What is left of it for later is an ordinary range.
+REWOUND: Final = b"rewound"
 
 #: `due`: it can be repaired. `awaited`: it also has a result that is provisional until then.
 #: `open`: the live graph has not closed its windows yet.
@@ -55,8 +58,13 @@ class Invalid(msgspec.Struct, array_like=True, eq=False):
     #: so many of the stages with running state before its output have the right state
     right: int = 0
 
+    @property
+    def kind(self) -> tuple[str, bool, bool]:
+        """What ranges must have in common to be merged."""
+        return self.output, self.state == "open", self.producer == REWOUND
+
     def include(self, other: Invalid) -> None:
-        """Extend it to another range of its output, which is open if and only if this one is."""
+        """Extend it to another range of its `kind`."""
         self.results = self.results.union(other.results)
         self.cause_ns = max(self.cause_ns, other.cause_ns)
         self.since_ns = min(self.since_ns, other.since_ns)
@@ -109,6 +117,8 @@ class InvalidRanges:
 
         :param wait_ns: how long its repair has to wait, unless that follows from the last one of its keys
         """
+        if invalid.producer == REWOUND and invalid.state == "open":
+            invalid.producer = b""
         name = invalid.producer, invalid.results.keys
         pace = self._paces.get(name)
         if wait_ns is not None:
@@ -154,14 +164,8 @@ class InvalidRanges:
         """Merge an eighth of the ranges, if possible of the producer with the most, and of the same keys."""
         most, count = Counter(own.producer for own in self._untaken()).most_common(1)[0]
         ranges = [own for own in self._untaken() if own.producer == most or count < RANGES_MAX // 4]
-        ranges.sort(
-            key=lambda own: (own.output, own.state == "open", own.results.keys.text or "", own.results[1:])
-        )
-        pairs = [
-            (first, second)
-            for first, second in pairwise(ranges)
-            if (first.output, first.state == "open") == (second.output, second.state == "open")
-        ]
+        ranges.sort(key=lambda own: (own.kind, own.results.keys.text or "", own.results[1:]))
+        pairs = [(first, second) for first, second in pairwise(ranges) if first.kind == second.kind]
         pairs.sort(key=lambda pair: _distance(pair[0].results, pair[1].results))
         merged: dict[Invalid, None] = {}
         for first, second in pairs[: RANGES_MAX // 8]:
@@ -246,7 +250,8 @@ class InvalidRanges:
             own
             for own in ready
             if own.output == first.output and since_ns <= own.results.since_ns <= until_ns
-            if own is first or own.attempts == first.attempts == 0
+            if own is first
+            or (own.attempts == first.attempts == 0 and REWOUND not in (own.producer, first.producer))
         ]
         if len(near) < SHARED_READ_MIN:
             keys = first.results.keys

@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Range
 
 __all__ = ("Past",)
 
@@ -30,6 +30,16 @@ class Past(msgspec.Struct, array_like=True):
     #: Running state that has begun with input stored up to this time cannot be recomputed, because a function
     #: has been edited since, the task has had another producer, or it could not correct its results yet.
     state_ns: int = FIRST_NS
+    #: Earlier results may be of other producers or partitions, so readers may have had a first version.
+    foreign_ns: int = FIRST_NS
+    #: The input that was stored up to this time had expired at the last rewind, or 0.
+    expired_ns: int = 0
+    #: A rewind has replayed what a seek had skipped of the input that was stored up to this time.
+    unskipped_ns: int = 0
+    #: The keys and the end of the last rewind, if it does not have all results from a time on.
+    rewind_limits: Range | None = None
+    #: by the address of an output: the times of the first and the last result of its replay so far
+    replayed_ns: dict[str, tuple[int, int]] = {}
 
     def record_time(self, time_ns: int, stored_ns: int) -> None:
         """Record the time of an event that was not stored before `stored_ns`."""
@@ -51,4 +61,3 @@ class Past(msgspec.Struct, array_like=True):
         self.start_ns = min(self.start_ns, since_ns)
         self.closed_ns = min(self.closed_ns, since_ns)
         self.kept_ns = min(self.kept_ns, since_ns)
-        self.state_ns = FIRST_NS

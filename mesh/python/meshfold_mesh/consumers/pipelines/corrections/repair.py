@@ -18,10 +18,13 @@ from meshfold_mesh.consumers.pipelines.corrections.difference import (
     is_partial,
     updates_between,
     with_earlier_versions,
+    without_overlaps,
 )
 from meshfold_mesh.consumers.pipelines.corrections.key_writers import gaps_of_producer, tracking
+from meshfold_mesh.consumers.pipelines.corrections.past import Past
 from meshfold_mesh.consumers.pipelines.corrections.present import (
     Present,
+    as_past,
     last_by_key,
     last_stored,
     with_present,
@@ -35,7 +38,16 @@ from meshfold_mesh.consumers.pipelines.corrections.recompute import (
 )
 from meshfold_mesh.consumers.pipelines.corrections.running_states import RecomputedState, RunningStates
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
-from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, FinalTimes, Keys, Range, joined_key, key_text
+from meshfold_mesh.consumers.ranges import (
+    FIRST_NS,
+    LAST_NS,
+    FinalTimes,
+    Keys,
+    Range,
+    joined_key,
+    key_text,
+    span_of,
+)
 from meshfold_native import Gap
 
 __all__ = (
@@ -44,6 +56,7 @@ __all__ = (
     "RepairPlan",
     "Store",
     "StoredRange",
+    "for_rewind",
     "late_gap",
     "repair",
 )
@@ -77,6 +90,12 @@ class StoredRange(NamedTuple):
     writer_gaps: Sequence[tuple[bytes, Gap]] = ()
     #: see `StoredInput`
     revised: Collection[str | None] = ()
+    #: of an output: all gaps that the task has reported, as in `omissions`
+    reported: Sequence[tuple[int, Gap]] = ()
+    #: those of `losses` that are stored, but that the node cannot read
+    unreadable: Sequence[Gap] = ()
+    #: the ids of the results that another producer has published, and that the task cannot change
+    foreign: Collection[str] = ()
 
 
 class Store(Protocol):
@@ -139,6 +158,8 @@ class RepairPlan(NamedTuple):
     lacking: Sequence[Range] = ()
     #: the full keys whose last result may not have reached all readers
     unsent: Collection[str | None] = ()
+    #: that of the task, if this is the repair of a rewind
+    rewound: Past | None = None
 
 
 @dataclass(slots=True)
@@ -259,8 +280,10 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     _note_rest(
         plan, outcome, recomputed, (own for own in recomputed.results if is_invalid(own) and not is_due(own))
     )
-    changes = changes_between(filter(is_due, stored.events), filter(is_due, recomputed.results))
-    _decide(plan, outcome, list(changes), recomputed, inputs, stored)
+    changes = list(changes_between(filter(is_due, stored.events), filter(is_due, recomputed.results)))
+    _decide(plan, outcome, changes, recomputed, inputs, stored)
+    if plan.rewound is not None:
+        outcome.changes = for_rewind(outcome.changes, changes, stored, plan.rewound)
     is_left = outcome.closed or outcome.kept or outcome.unknown or outcome.may_return
     outcome.is_complete = not (is_left or any(gap.cause == "dropped" for gap in recomputed.gaps))
     for source, gap in () if is_left else stored.omissions:
@@ -282,6 +305,30 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     updates = _updates(plan, stored, recomputed, lambda own: is_invalid(own) and not is_due(own))
     outcome.changes += updates if is_whole else ()
     return outcome
+
+
+def for_rewind(
+    decided: Sequence[Change], changes: Iterable[Change], stored: StoredRange, past: Past
+) -> list[Change]:
+    """Return what a rewind publishes, so that no input counts twice and no reader gets two first versions.
+
+    :param decided: those of all `changes` that the input permits
+    """
+
+    def stays(change: Change) -> bool:
+        if (before := change.stored) is None:
+            return False
+        # Its window may have begun earlier than any of the present program.
+        has_lost_input = 0 < past.expired_ns >= span_of(before)[0] and not before.provisional
+        return before.id in stored.foreign or (change.kind == "withdrawal" and has_lost_input)
+
+    decided = [own for own in decided if not stays(own)]
+    changed = {own.stored.id for own in decided if own.stored is not None}
+    staying = (own.event for own in changes if own.kind == "withdrawal" and own.event.id not in changed)
+    return [
+        as_past(own) if own.event.time < past.foreign_ns else own
+        for own in without_overlaps(decided, staying)
+    ]
 
 
 def _updates(
@@ -522,7 +569,8 @@ def _decide(
         if before is None and may_have_expired(event):
             continue
         if before is None:
-            is_unknown = may_be_lost(event)
+            # A rewind restores lost results. If they return, the repetition of this repair withdraws a copy.
+            is_unknown = may_be_lost(event) and plan.rewound is None
         else:
             is_unknown = (
                 may_be_missing(event) if change.kind == "withdrawal" else lacks_input and is_partial(event)

@@ -13,6 +13,7 @@ Invariants:
 import math
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import closing
 from functools import reduce
 from typing import Any, Final, Literal
 
@@ -29,6 +30,7 @@ from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
     ERASED,
     RANGES_MAX,
+    REWOUND,
     Invalid,
     InvalidRanges,
     State,
@@ -109,8 +111,8 @@ class Repairs:
         self.closed_after_ns: int | None = None
         #: whether this run replays input whose results are stored
         self.is_rebuilding = False
-        #: The time from which a rewind publishes results. Earlier runs have dealt with the ones before it.
-        self.rewound_ns = FIRST_NS
+        #: the time from which a rewind compares the results of its replay, if this run is one
+        self.rewound_ns: int | None = None
         #: the producers of the erasures that the inputs have had since the last `collect`
         self.erasers: set[bytes] = set()
         self._spans_ns: dict[str, int] = {}
@@ -144,6 +146,10 @@ class Repairs:
         if not old:
             return {}
         past = Past(b"", b"", min(own.start_ns for own, _ in old), max(own.closed_ns for own, _ in old))
+        past.foreign_ns = max(own.foreign_ns for own, _ in old)
+        past.expired_ns = max(own.expired_ns for own, _ in old)
+        past.unskipped_ns = max(own.unskipped_ns for own, _ in old)
+        past.rewind_limits = next(filter(None, (own.rewind_limits for own, _ in old)), None)
         ranges = [invalid for _, own in old for invalid in own]
         return {_PART: _RECORD.encode((past, ranges), CORRECTIONS_LEVEL)}
 
@@ -236,13 +242,35 @@ class Repairs:
             own for own in revisions if own.replaces or (is_unsorted and Taint.STATE_RECOMPUTED in own.taints)
         ]
 
-    def check_closed(self, since_ns: int) -> None:
-        """Have the closed results from a time on compared with their input, which has changed."""
-        results = Range(ALL_KEYS, max(since_ns, self.past.start_ns, 0), self.closed_ns - 1)
-        for address, (_, reach) in self._outputs.items():
-            if reach.outcome == "recomputed" and results.since_ns <= results.until_ns:
-                now_ns = self._now_ns()
-                self.invalid.add(Invalid(address, results, results.until_ns, b"", now_ns), now_ns)
+    def reach_of(self, address: str) -> Reach | None:
+        """Return that of an output that it corrects or taints."""
+        return self._outputs[address][1] if address in self._outputs else None
+
+    def can_recompute(self, address: str, results: Range) -> bool:
+        """Return whether a repair can recompute a range of an output."""
+        if (reach := self.reach_of(address)) is None or reach.outcome != "recomputed":
+            return False
+        if not reach.running:
+            return True
+        with closing(RunningStates(self._graph, reach, results.keys, len(reach.running))) as states:
+            return states.can_recompute(results)
+
+    def invalidate_rewound(self, address: str, results: Range) -> None:
+        """Have a range recomputed for a rewind. It taints nothing that it cannot recompute."""
+        if results.since_ns <= results.until_ns:
+            now_ns = self._now_ns()
+            rewound = Invalid(address, results, results.until_ns, REWOUND, now_ns, is_loss=True)
+            rewound.right = len(self._outputs[address][1].running)
+            self.invalid.add(rewound, now_ns, wait_ns=0)
+
+    def end_rewind(self) -> None:
+        """Let what is left of a rewind change no closed result, because the task is another producer now."""
+        self.invalid.keep(lambda own: replace(own, producer=b"") if own.producer == REWOUND else own)
+
+    @property
+    def is_rewinding(self) -> bool:
+        """Whether the repairs of a rewind have yet to end."""
+        return any(own.producer == REWOUND for own in self.invalid)
 
     def collect(self) -> None:
         """Record what the stages have found."""
@@ -272,7 +300,12 @@ class Repairs:
         if FIRST_NS + 1 < cause.since_ns < self.past.kept_ns:
             # The windows of an earlier version may have had other ends.
             since_ns = min(since_ns, cause.since_ns)
-        since_ns = max(since_ns, self.past.start_ns, self.rewound_ns)
+        since_ns = max(since_ns, self.past.start_ns)
+        is_rebuilt = self.is_rebuilding
+        if self.rewound_ns is not None and reach.outcome == "marked":
+            # The results of this replay take the place of the stored ones.
+            since_ns = max(since_ns, self.rewound_ns)
+            is_rebuilt = False
         if since_ns <= results.until_ns:
             now_ns = self._now_ns()
             invalid = Invalid(address, results._replace(since_ns=since_ns), cause.until_ns, producer, now_ns)
@@ -280,10 +313,10 @@ class Repairs:
             if producer in self.erasers:
                 invalid.producer = ERASED
             invalid.right = right
-            if self.is_rebuilding and reach.running:
+            if is_rebuilt and reach.running:
                 # The results stay, but the rebuilt state has to be restored.
                 invalid = replace(invalid, producer=_REPLAYED, is_loss=True)
-            elif self.is_rebuilding:
+            elif is_rebuilt:
                 # An earlier run has repaired the results that are final.
                 invalid = replace(invalid, producer=_REPLAYED, state="open", final_ns=results.until_ns)
             self.invalid.add(invalid, now_ns)
@@ -356,7 +389,7 @@ class Repairs:
                 provisional.add(event.seq)
                 state = "awaited"
             results = Range(keys, event.time, event.time)
-            producer = b"" if invalid.producer in (_REPLAYED, _UNSENT) else invalid.producer
+            producer = b"" if invalid.producer in (_REPLAYED, _UNSENT, REWOUND) else invalid.producer
             own = Invalid(output.address, results, event.time, producer, now_ns, state, is_loss=is_loss)
             own.right = len(reach.running)
             self.invalid.add(own, now_ns)
@@ -437,6 +470,10 @@ class Repairs:
             is_marking |= bool(reach.running) and not self._begin_states(reach)
             results = reduce(Range.union, (own.results for own in taken))
             end_ns = results.since_ns + self._spans_ns.get(address, SPAN_NS_MIN)
+            is_rewound = taken[0].producer == REWOUND
+            if is_rewound and results.since_ns <= 0:
+                # Hardly any result precedes those of the replay.
+                end_ns = results.until_ns
             if results.since_ns < (oldest_ns := self.past.oldest_ns()):
                 # Nothing from before the first result can have expired.
                 end_ns = min(end_ns, oldest_ns - 1)
@@ -464,8 +501,8 @@ class Repairs:
                 results,
                 max(own.cause_ns for own in taken),
                 final,
-                self.closed_ns,
-                self.past.kept_ns,
+                FIRST_NS if is_rewound else self.closed_ns,
+                FIRST_NS if is_rewound else self.past.kept_ns,
                 is_marking,
                 [
                     own
@@ -482,6 +519,7 @@ class Repairs:
                     for own in taken
                     if own.producer == _UNSENT and own.results.keys.scope == "key"
                 },
+                self.past if is_rewound else None,
             )
         return None
 
@@ -511,9 +549,15 @@ class Repairs:
             self._states.close()
 
     def forget(self, since_ns: int) -> None:
-        """Record that a rewind recomputes the results from a time on. That abandons the present repair."""
+        """Record that a replay finds anew which results from a time on are tainted.
+
+        That abandons the present repair.
+        """
 
         def earlier_part(own: Invalid) -> Invalid | None:
+            reach = self._outputs[own.output][1]
+            if own.producer in (ERASED, REWOUND) or (reach.outcome == "recomputed" and not reach.running):
+                return own
             rest = own.results._replace(until_ns=min(own.results.until_ns, since_ns - 1))
             return (
                 replace(own, results=rest, final_ns=min(own.final_ns, rest.until_ns))
@@ -524,7 +568,8 @@ class Repairs:
         self.collect()
         self._ended = None
         self.give_up(0)
-        self.invalid.keep(earlier_part)
+        if since_ns < LAST_NS:
+            self.invalid.keep(earlier_part)
 
     def give_up(self, wait_ns: int) -> None:
         """End the present repair without a result. It is tried again."""
@@ -565,6 +610,10 @@ class Repairs:
         width_ns = min(plan.results.until_ns - plan.results.since_ns + outcome.lookback_ns, LAST_NS)
         growth = min(GROWTH_MAX, EVENTS_PER_REPAIR / max(1, outcome.events))
         span_ns = max(SPAN_NS_MIN, outcome.lookback_ns, int(width_ns * growth))
+        taken = self.invalid.taken[0]
+        if taken.producer == REWOUND and (plan.results.since_ns <= 0 or plan.results == taken.results):
+            # The next range may be much denser.
+            span_ns = SPAN_NS_MIN
         self._spans_ns[plan.output.address] = min(span_ns, LAST_NS)
 
     def publish(self, room_bytes: int, take: Callable[[], list[OutputBatch]]) -> list[OutputBatch]:
@@ -605,6 +654,7 @@ class Repairs:
             is_settled = outcome.settled_ns < end_ns and outcome.settled_ns <= final_ns
             if outcome.may_return and own.attempts <= len(RETRIES_NS):
                 done = replace(own, results=results._replace(until_ns=min(results.until_ns, end_ns)))
+                done.producer = b"" if own.producer == REWOUND else own.producer
                 self.invalid.add(replace(done, state="due"), now_ns, wait_ns=RETRIES_NS[own.attempts - 1])
             if results.until_ns > end_ns and not is_settled:
                 for keys in _unsettled(own, end_ns, outcome):

@@ -19,9 +19,8 @@ from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.gaps.combined_results import CombinedResults
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
-from meshfold_mesh.consumers.ranges import Keys, Range, key_text
+from meshfold_mesh.consumers.ranges import Keys, Range, key_text, span_of
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
-from meshfold_mesh.durable.history.stored_windows import span_of
 from meshfold_mesh.durable.reading.unread_events import CLOCK_SET_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import (
@@ -78,7 +77,7 @@ class GapRecorder:
         earlier = saved if replay is None else {}
         self.combined = CombinedResults(graph, spec.outputs if spec.is_stateful else (), earlier)
         self._began_ns = 0 if replay is None else replay.began_ns
-        #: The run publishes no results from before this time.
+        #: The run changes no results from before this time.
         self._since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
 
     def record(self, outputs: Sequence[OutputBatch] = ()) -> None:

@@ -48,13 +48,6 @@ __all__ = ("RebuildGaps",)
 _CAUSE: Final = "rebuild"
 
 
-def _published_ns(rewind: Rewind) -> int:
-    """Return the time of the first result that is published from the state which a rewind rebuilds."""
-    if rewind.is_silent:
-        return rewind.began_ns
-    return ALL_TIMES if rewind.since_ns is None else rewind.since_ns
-
-
 class RebuildGaps:
     """The gaps of one run.
 
@@ -179,14 +172,13 @@ class RebuildGaps:
 
     def add_unreplayed(self, rewind: Rewind) -> None:
         """Record that the operators which a rewind does not keep lack any of the input until now."""
-        since_ns = END_OF_TIME_NS if rewind.is_silent else _published_ns(rewind)
         operators = list(self.inputs_of_rebuilt(rewind.kept))
-        self.missing.add(InputGap(ALL_INPUTS, self._now_ns(), operators, since_ns))
+        self.missing.add(InputGap(ALL_INPUTS, self._now_ns(), operators))
 
     def end_replay(self, rewind: Rewind) -> None:
         """Repeat the gaps for the operators that get their saved state back, if those follow rebuilt ones."""
         missing = self.missing
-        since_ns = _published_ns(rewind)
+        since_ns = rewind.began_ns
         for gap_id, gap in list(missing.gaps.items()) if rewind.kept else ():
             if not (gap.is_filled or gap_id in missing.pending) and self._overlapped(gap):
                 operators = gap.operators or self._readers(gap)
@@ -212,7 +204,7 @@ class RebuildGaps:
         newest = self._head.marks.newest
         addresses = self.lookbacks(self._dependencies.operators.keys() - self._readers(gap))
         if rewind is not None:
-            return dict.fromkeys(addresses, _published_ns(rewind))
+            return dict.fromkeys(addresses, rewind.began_ns)
         if gap.operators is None:
             return dict.fromkeys(addresses)
         if gap.since_ns < END_OF_TIME_NS:
@@ -302,11 +294,8 @@ class RebuildGaps:
 
     # Reporting them
 
-    def reports_before(self, outputs: Sequence[OutputBatch], kept_ns: int) -> list[OutputBatch]:
-        """Record the first result of each output that the missing input taints, and return its gap.
-
-        :param kept_ns: the results before this time are backfilled windows, which are only tainted
-        """
+    def reports_before(self, outputs: Sequence[OutputBatch]) -> list[OutputBatch]:
+        """Record the first result of each output that the missing input taints, and return its gap."""
         spec = self._spec
         affected = self.missing.affected_until_ns
         reports: list[OutputBatch] = []
@@ -317,7 +306,7 @@ class RebuildGaps:
             route = next(route for route in spec.outputs if route.address == output.address)
             events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
             tainted = (own for own in events if Taint.STATE_PARTIAL in own.taints)
-            if (result := next((own for own in tainted if kept_ns <= own.time <= until_ns), None)) is None:
+            if (result := next((own for own in tainted if own.time <= until_ns), None)) is None:
                 continue
             del affected[output.address]
             only_input = spec.inputs[0] if len(spec.inputs) == 1 else None

@@ -14,7 +14,7 @@ import contextlib
 import math
 from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import repeat, takewhile
@@ -39,13 +39,14 @@ from meshfold_mesh.consumers.partitions.totals import SKIPPED_BY_TIME
 from meshfold_mesh.consumers.pipelines.inputs.current_batch import CurrentBatch
 from meshfold_mesh.consumers.pipelines.inputs.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.inputs.merge import HELD_BATCHES_MAX, HELD_S_MAX, HELD_S_MIN, merged
+from meshfold_mesh.consumers.pipelines.inputs.repeated_input import current_items
 from meshfold_mesh.consumers.pipelines.inputs.revisions import InputRevisions
 from meshfold_mesh.consumers.pipelines.inputs.stored_tables import StoredTables
-from meshfold_mesh.consumers.pipelines.inputs.superseded_inputs import SupersededInputs
 from meshfold_mesh.consumers.pipelines.inputs.unread_inputs import UnreadInputs
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.task import JoinedReports
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.ranges import key_text
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncovered
 from meshfold_mesh.consumers.work_item import WorkItem
@@ -57,7 +58,8 @@ from meshfold_mesh.durable.reading.unread_events import (
 from meshfold_mesh.durable.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
-from meshfold_native import Gap, Report
+from meshfold_mesh.protocol.supersessions import NEVER
+from meshfold_native import Gap, Report, limit_report
 
 __all__ = ("TaskInputs",)
 
@@ -83,7 +85,6 @@ class TaskInputs(ABC):
     def __init__(self, context: RunContext, graph: TaskGraph, reader: LogReader | PartitionReader) -> None:
         inputs = graph.spec.inputs
         self.reader = reader
-        self.superseded = SupersededInputs(graph, context.log.supersessions)
         self.revisions = InputRevisions(context, graph, reader.offset)
         self.live = LiveInputs(graph.graph)
         #: Whether the last work item came from the live inputs.
@@ -258,10 +259,17 @@ class TaskInputs(ABC):
             self._push_all(RouteReport(batch.route, *report) for report in batch.reader_reports())
         try:
             if content:
-                content = self.superseded.report(batch, self._routes.given(batch.route), content)
+                if (until_ns := self._superseded_ns(batch)) < NEVER:
+                    content = limit_report(content, until_ns, self._graph.input_time(batch))
                 self._push_all([RouteReport(batch.route, batch.producer, content)])
         except DecodeError:
             self._refusals.reject("batch", batch.route.text)
+
+    def _superseded_ns(self, batch: Batch) -> int:
+        """A join in the order of the store keeps what it has computed."""
+        since_ns = self._log.supersessions.superseded_ns(batch)
+        is_ordered = since_ns < NEVER and self._routes.given(batch.route) in self._graph.spec.ordered_inputs
+        return NEVER if is_ordered else since_ns
 
     def _push_all(self, reports: Iterable[RouteReport], stored_ns: int = 0) -> None:
         if stored_ns:
@@ -566,11 +574,25 @@ class TaskInputs(ABC):
             graph.head.marks.add_inputs(events)
         else:
             omitted = self._not_passed(rewind, batch)
-            if rewind.since_ns is not None and len(graph.dead):
-                # Their results would not be published, so they stay dead letters.
-                early = {event.id: event.seq for event in events if event.time < rewind.since_ns}
-                omitted.update(early[letter.id] for letter in graph.dead.find(list(early)))
+            if len(graph.dead):
+                omitted.update(self._staying_letters(current, events))
         return decoded._replace(items=without_events(decoded.items, omitted)) if omitted else decoded
+
+    def _staying_letters(self, current: CurrentBatch, events: list[Event[Any]]) -> Iterator[int]:
+        """Yield the numbers of the events that stay dead letters in a rewind."""
+        graph = self._graph
+        rewound = graph.replay.rewound
+        by_id = {event.id: event for event in events}
+        for letter in graph.dead.find(list(by_id)):
+            event = by_id[letter.id]
+            if rewound is None or not rewound.has(key_text(event), event.time):
+                # Its result would not be published.
+                yield event.seq
+            elif graph.dead.is_current(letter):
+                # It has failed in an earlier pass, and may have crashed the process.
+                gap = WorkItem([], action=partial(graph.push_gap, event))
+                current.items = deque([*(current.items or ()), gap])
+                yield event.seq
 
     def _not_passed(self, rewind: Rewind, batch: Batch) -> set[int]:
         return uncovered(rewind.passed, batch)
@@ -612,7 +634,8 @@ class TaskInputs(ABC):
         batch = current.batch
         graph = self._graph
         route = self._routes.given(batch.route)
-        items = self.superseded.events(batch, route, self._selected(current, decoded).items)
+        items = self._selected(current, decoded).items
+        items = current_items(graph.spec, route, items, self._superseded_ns(batch))
         if graph.spec.kind == "pipeline":
             self.revisions.end_backlog(batch.stored_ns)
             items = [own for item in items for own in self.revisions.items(route, item)]
@@ -668,8 +691,6 @@ class TaskInputs(ABC):
         elif self._is_live:
             self.live.done(count)
         elif self._batches:
-            if (backlog := self._graph.replay.backlog) is not None and self._graph.replay.rewind is None:
-                backlog.record(self._graph.task, self._batches[0].batch.stored_ns)
             (self._advance_merged if self._merged else self._advance)(count)
         else:
             self._done_between_batches()

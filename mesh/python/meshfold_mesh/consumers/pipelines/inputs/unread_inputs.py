@@ -119,8 +119,7 @@ class UnreadInputs:
         replay = graph.replay.rewind or graph.replay.backfill
         if replay is None or assigns_times(graph.graph) or not self._lookback_ns or replay.is_silent:
             return 0
-        backfills_ns = (graph.results.kept.since_ns(route.address) for route in graph.spec.outputs)
-        return max(0, min([replay.since_ns or 0, *backfills_ns]) - self._lookback_ns)
+        return max(0, (replay.since_ns or 0) - self._lookback_ns)
 
     async def read_times(self, batch: Batch) -> bool:
         """Continue to read them. Return whether that is done. It is safe to cancel."""

@@ -24,13 +24,13 @@ from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns, window_before_ns
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
-from meshfold_mesh.consumers.runner import RunContext, continued_nodes
+from meshfold_mesh.consumers.ranges import span_of
+from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable.disk.local_rows import outbox_name
 from meshfold_mesh.durable.disk.restores import Restore
 from meshfold_mesh.durable.earlier_runs import EarlierRuns
 from meshfold_mesh.durable.history.stored_events import AHEAD_NS
-from meshfold_mesh.durable.history.stored_windows import span_of
 from meshfold_mesh.durable.writing.writer_clock import load_writers
 from meshfold_mesh.protocol.succession import replaced_tags
 from meshfold_native import Gap, Report, batch_events, runs_since, taint_batch
@@ -65,19 +65,14 @@ class ResultRepeats:
         self.closed_ns = 0
 
     @classmethod
-    def of(
-        cls, context: RunContext, spec: TaskSpec, checkpoints: Checkpoints, *, supersedes: bool
-    ) -> ResultRepeats | None:
+    def of(cls, context: RunContext, spec: TaskSpec, checkpoints: Checkpoints) -> ResultRepeats | None:
         """Return None unless the task may continue from an earlier position."""
         may_continue = context.me.predecessors is not None or context.log.restores.is_possible
         is_pipeline = spec.kind == "pipeline" and spec.inputs and not spec.remote_ports
         if not (may_continue and is_pipeline and isinstance(checkpoints, DiskCheckpoints)):
             return None
-        superseded = [context.me.identity.tag, *continued_nodes(context, spec.inputs)] if supersedes else []
         earlier = {
-            address: EarlierRuns(
-                context.me, context.durable, writer, checkpoints.producer_id, superseded=superseded
-            )
+            address: EarlierRuns(context.me, context.durable, writer, checkpoints.producer_id)
             for address, writer in checkpoints.outputs.writers.items()
             if not writer.route.local
         }
@@ -185,10 +180,11 @@ class ResultRepeats:
         for event in batch_events(
             self._outputs[output.address], output.meta, output.payload, bytes(8), bytes(8), ()
         ):
-            if stored and event.result_id is not None and stored.has_result(event.full_key, event.result_id):
-                repeats.add(event.seq)
-                records.keep_result(event.device or "", *span_of(event))
-            elif stored and event.result_id is None and stored.has_result_of_parents(event):
+            if stored and (
+                stored.has_result_of_parents(event)
+                if event.result_id is None
+                else stored.has_result(event.full_key, event.result_id)
+            ):
                 repeats.add(event.seq)
             elif 0 <= event.time < min(self.closed_ns, earlier.until_ns):
                 repeats.add(event.seq)

@@ -3,6 +3,9 @@
 A rewind is a separate run of the task. It starts with empty operators, and replays exactly the events that
 it had passed. The next run resumes from the earlier offset, so new events are never mistaken for old ones.
 
+It publishes no result on a stored output. That of an operator then corrects the stored results that differ:
+see `ReplayedResults`. Any other rewind is **silent**.
+
 A **backfill** does the same for a new task whose `since` is an event time. It has passed no events, so it
 reads all of them, and its results are not tainted as recomputed.
 
@@ -17,13 +20,23 @@ import msgspec
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.base.producer_keys import EARLIER_RUNS, TIMES, producer_of, route_of
+from meshfold_mesh.consumers.ranges import ALL_KEYS, LAST_NS, Keys, Range, joined_key
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable.offset import ReaderOffset
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.protocol.consumers import RewindLimits
 from meshfold_security.stamps import Stamp, stamp_end_ns
 
-__all__ = ("Rewind",)
+__all__ = ("Rewind", "rewound_range")
+
+
+def rewound_range(since_ns: int, limits: RewindLimits) -> Range:
+    """Return the results that the rewind of an operator may change."""
+    keys = ALL_KEYS if limits.device is None else Keys("device", limits.device)
+    if limits.key is not None:
+        keys = Keys("key", joined_key(limits.device, limits.key))
+    return Range(keys, since_ns, LAST_NS if limits.until_ns is None else limits.until_ns - 1)
 
 
 def _ns_after(hlc: Stamp) -> int:
@@ -37,7 +50,7 @@ class Rewind(msgspec.Struct, array_like=True):
     passed: ReaderOffset
     #: When the rewind began, by the wall clock.
     began_ns: int
-    #: Results before this event time are not published. None publishes all.
+    #: Results before this event time stay as they are. With None, all may change.
     since_ns: int | None = END_OF_TIME_NS
     #: The operators that get their saved state back at the end.
     kept: list[str] = []
@@ -53,11 +66,11 @@ class Rewind(msgspec.Struct, array_like=True):
 
     @property
     def is_silent(self) -> bool:
-        """Whether it repeats no result."""
+        """Whether it changes no result."""
         return self.since_ns == END_OF_TIME_NS
 
     def include(self, other: Rewind | None) -> None:
-        """Also publish the results that an interrupted rewind would have published."""
+        """Also change the results that an interrupted rewind would have changed."""
         if other is not None and self.since_ns is not None:
             self.since_ns = None if other.since_ns is None else min(self.since_ns, other.since_ns)
 

@@ -11,6 +11,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.record_codec import VersionedCodec
+from meshfold_mesh.consumers.ranges import Range
 from meshfold_native import cut_windows, format_level_of
 
 __all__ = ("WindowCuts",)
@@ -46,6 +47,8 @@ class WindowCuts:
         if format_level_of(graph) >= CORRECTIONS_LEVEL:
             self._set(self._cuts | {output.address: list(cut_windows(graph, output, last_ns).items())})
 
-    def keep_before(self, since_ns: int) -> None:
-        """Record that a rewind replaces the results from a time on."""
-        self._set({address: [cut for cut in own if cut[1] < since_ns] for address, own in self._cuts.items()})
+    def remove(self, results: Range) -> None:
+        """Record that a rewind replaces some results."""
+        self._set(
+            {address: [cut for cut in own if not results.has(*cut)] for address, own in self._cuts.items()}
+        )

@@ -1,20 +1,22 @@
 """`CheckpointStore`: reads the input and the output of a task as of one of its checkpoints."""
 
+import contextlib
 import copy
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Self
 
+from meshfold_core.errors import GrantDenied
 from meshfold_core.history.gap import Gap as HistoryGap
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_core.model.versions import in_first_order, is_erasure
+from meshfold_core.model.versions import CORRECTIONS_LEVEL, in_first_order, is_erasure
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.pipelines.corrections.repair import OF_OWN_KEYS, StoredRange
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, joined_key, key_text
-from meshfold_mesh.consumers.runner import RunContext, task_producers
+from meshfold_mesh.consumers.runner import RunContext, has_unreplayable_predecessor, task_producers
 from meshfold_mesh.consumers.skip_rules import uncovered
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import ReaderOffset
@@ -26,13 +28,13 @@ from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.history.writers import oldest_stored_after, written_keys
 from meshfold_mesh.durable.position import CLOCK_SKEW_NS
-from meshfold_mesh.protocol.supersessions import STATE_ID_BYTES
 from meshfold_native import Gap, clear_recomputed, split_key
 
 __all__ = ("CheckpointStore",)
 
 #: The reasons for which the store lacks events that a task may have read. The others were reported to it.
-_LOSSES: Final = ("lost", "no_key", "schema")
+_UNREADABLE: Final = ("no_key", "schema")
+_LOSSES: Final = ("lost", *_UNREADABLE)
 _EVERYTHING: Final = Range(ALL_KEYS, FIRST_NS, LAST_NS)
 
 type _Select = Callable[[Batch, list[Event[Any]]], list[Event[Any]]]
@@ -75,7 +77,7 @@ class CheckpointStore:
 
     def __init__(self, context: RunContext, state: TaskGraph, offset: ReaderOffset, until_ns: int) -> None:
         self._until_ns = until_ns
-        self._has_others = False
+        self._has_others = self._has_foreign = self._is_of_rewind = False
         #: the events that it has read, and that a stage of the task may have dropped
         self.dropped: list[Event[Any]] = []
         #: what `read_input` has read of each input
@@ -83,16 +85,36 @@ class CheckpointStore:
         self._context = context
         self._state = state
         self._offset = offset.copy()
+        self._producers = task_producers(context, state.spec.inputs, state.producer_id)
         self._incarnation = state.head.incarnation
         self._numbers: Mapping[str, int] = dict(state.head.numbers)
         #: The task has not read what was stored before this time, or has skipped something of it.
-        self._start_ns = max(offset.since_ns or 0, state.head.first_offset.stream_offset.time_ns)
+        first = state.head.first_offset
+        skipped_ns = offset.since_ns or 0
+        if skipped_ns <= state.repairs.past.unskipped_ns:
+            skipped_ns = first.since_ns or 0
+        self._start_ns = max(skipped_ns, first.stream_offset.time_ns)
 
-    def for_comparison(self, until_ns: int) -> Self:
-        """Return a store for the results up to another time, which has those of all producers."""
+    def for_comparison(self, until_ns: int, *, is_listing: bool = False) -> Self:
+        """Return a store for the results up to another time, which has those of all producers.
+
+        :param is_listing: whether nothing is published, so that none counts as `StoredRange.foreign`
+        """
         store = copy.copy(self)
         store._until_ns = until_ns
         store._has_others = True
+        store._has_foreign = not is_listing
+        return store
+
+    def for_rewind(self) -> Self:
+        """Return a store that also has the results which a rewind must not repeat, but cannot withdraw."""
+        context = self._context
+        is_inherited = has_unreplayable_predecessor(context, self._state.spec.inputs)
+        has_others = context.me.format_level < CORRECTIONS_LEVEL or (
+            is_inherited and not self._state.producer_id.group
+        )
+        store = self.for_comparison(self._until_ns) if has_others else copy.copy(self)
+        store._is_of_rewind = True
         return store
 
     def _query(self, route: Route[Any], selected: Range) -> tuple[Scanner, Selection]:
@@ -133,7 +155,15 @@ class CheckpointStore:
             if stored.expired_ns and selected.since_ns <= until_ns and not is_older:
                 expired.append(_gap("lost", None, until_ns, _device(route, address), None))
         reported = cursor.seen.reported
-        omissions = reported.omissions_of(self._state.repairs.past.producer, reader.gap_sources)
+        own_gaps = [
+            (
+                source,
+                _gap(gap.reason.removeprefix("input_"), gap.since, gap.until, gap.device, gap.key, gap_id),
+            )
+            for (source, gap_id), gap in reported.reported_by(
+                self._state.graph.producer, reader.gap_sources
+            ).items()
+        ]
         of_writers = [
             (producer, gap)
             for producer, gap in reported.of_their_producers(scanner.log.name_of)
@@ -145,10 +175,9 @@ class CheckpointStore:
             _gaps(route, (gap for gap in gaps if gap.reason not in ("expired", *_LOSSES))),
             _gaps(route, (gap for gap in gaps if gap.reason in _LOSSES), "lost"),
             expired,
-            omissions=[
-                (source, _gap(gap.reason, gap.since, gap.until, gap.device, gap.key, gap_id))
-                for (source, gap_id), gap in omissions.items()
-            ],
+            omissions=[(source, gap) for source, gap in own_gaps if gap.cause == "tainted"],
+            reported=own_gaps,
+            unreadable=_gaps(route, (gap for gap in gaps if gap.reason in _UNREADABLE), "lost"),
             writer_gaps=[(producer, own) for producer, gap in of_writers for own in _gaps(route, [gap])],
         )
 
@@ -227,17 +256,11 @@ class CheckpointStore:
         return await partitioner.events_of(int(spec.name.task), events)
 
     def _is_published(self, route: Route[Any]) -> _Select:
-        producers = task_producers(self._context, self._state.spec.inputs, self._state.producer_id)
         last = self._numbers.get(route.address, 0)
-        state_id = self._incarnation[:STATE_ID_BYTES]
-        recomputed_ns = self._state.head.recomputed_ns
 
         def select(batch: Batch, events: list[Event[Any]]) -> list[Event[Any]]:
-            if batch.producer not in producers:
+            if batch.producer not in self._producers:
                 return events if self._has_others else []
-            if not batch.incarnation.startswith(state_id):
-                # The voters may not have heard of the last rewind yet.
-                return [own for own in events if own.time < recomputed_ns]
             return (
                 [own for own in events if own.seq <= last]
                 if batch.incarnation == self._incarnation
@@ -248,11 +271,32 @@ class CheckpointStore:
 
     async def read_results(self, route: Route[Any], selected: Range) -> StoredRange:
         """See `Store.read_results`."""
-        return await self._read(route, selected, self._is_published(route))
+        try:
+            stored = await self._read(route, selected, self._is_published(route))
+        except GrantDenied:
+            if not self._is_of_rewind:
+                raise
+            stored = StoredRange([], unreadable=[_gap("lost", None, None, None, None)])
+        if stored.unreadable and self._is_of_rewind:
+            # A rewind leaves these results, because new events wait for it.
+            self._state.commands.gaps.add_denied([route.text], 0, self._context.me.clock.physical.now()[0])
+            stored = stored._replace(expired=[*stored.expired, *stored.unreadable])
+        if not self._has_foreign:
+            return stored
+        return stored._replace(
+            foreign={own.id for own in stored.events if own.producer not in self._producers}
+        )
+
+    async def read_reported(self, route: Route[Any], selected: Range) -> Sequence[tuple[int, Gap]]:
+        """Return the gaps that the task has reported on an output, each with its source."""
+        with contextlib.suppress(GrantDenied):
+            return (await self._read(route, selected, lambda *_: [])).reported
+        return ()
 
     async def read_withdrawals(self, route: Route[Any], selected: Range) -> list[Event[Any]]:
         """See `Store.read_withdrawals`."""
-        versions = (await self._read(route, selected, self._is_published(route), is_raw=True)).events
+        stored = await self._read(route, selected, self._is_published(route), is_raw=True)
+        versions = [own for own in stored.events if own.producer in self._producers]
         corrections = sorted((own for own in versions if own.replaces), key=lambda own: own.version)
         newest = {own.replaces: own for own in corrections}
         # Only provisional updates precede the other erasures, so their results are still to come.

@@ -1,4 +1,4 @@
-"""`DifferenceLists`: compares the closed results of a task with their input, by repairs that publish nothing.
+"""`DifferenceLists`: compares the results of a task with their input, by repairs that publish nothing.
 
 A list is made beside the live graph, from the newest results backwards, and its client fetches it in pages.
 """
@@ -18,6 +18,7 @@ from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, RepairPlan, repair
 from meshfold_mesh.consumers.pipelines.corrections.repairs import EVENTS_PER_REPAIR
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorsTask
+from meshfold_mesh.consumers.pipelines.rebuild.rewind import rewound_range
 from meshfold_mesh.consumers.pipelines.running.checkpoint_store import CheckpointStore
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.ranges import ALL_KEYS, FinalTimes, Range
@@ -154,6 +155,11 @@ class DifferenceLists:
         closed_ns = max(0, state.repairs.closed_ns)
         first_ns = max(asked.since_ns, past.start_ns)
         end_ns = closed_ns if asked.until_ns is None else min(closed_ns, asked.until_ns)
+        keys = ALL_KEYS
+        newest_ns = max(state.head.marks.newest.values(), default=0)
+        if asked.rewind is not None:
+            keys, first_ns, last_ns = rewound_range(asked.since_ns, asked.rewind)
+            end_ns = min(last_ns, max(newest_ns, self._context.me.clock.physical.now()[0])) + 1
         made = _List([], DifferencePage(is_last=True, closed_ns=closed_ns))
         if end_ns <= first_ns or not wiring.inputs:
             return made
@@ -164,15 +170,20 @@ class DifferenceLists:
         room_bytes = LIST_BYTES
         while first_ns < end_ns:
             since_ns = max(first_ns, end_ns - span_ns)
+            if asked.rewind is not None and since_ns <= newest_ns < end_ns - 1:
+                # The time after the last result says nothing about how dense they are.
+                since_ns = newest_ns + 1
+                span_ns = FIRST_SPAN_NS // GROWTH_MAX
             if since_ns < (oldest_ns := past.oldest_ns()) < end_ns:
                 # Nothing from before the first result can have expired.
                 since_ns = oldest_ns
-            results = Range(ALL_KEYS, since_ns, end_ns - 1)
+            results = Range(keys, since_ns, end_ns - 1)
             changes: list[Change] = []
             events = lookback_ns = 0
             for route, (reach, final) in outputs.items():
                 plan = RepairPlan(wiring, route, reach, [results], results, results.until_ns, final)
-                outcome = await repair(plan, store.for_comparison(results.until_ns))
+                plan = plan if asked.rewind is None else plan._replace(rewound=past)
+                outcome = await repair(plan, store.for_comparison(results.until_ns, is_listing=True))
                 changes += _differences(outcome, past.producer)
                 summary = replace(summary, unchecked=summary.unchecked + len(outcome.unknown))
                 events += outcome.events

@@ -29,6 +29,7 @@ from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.running.difference_lists import DifferenceLists
 from meshfold_mesh.consumers.pipelines.running.obsolete_values import withdraw_obsolete_values
 from meshfold_mesh.consumers.pipelines.running.repair_runner import RepairRunner
+from meshfold_mesh.consumers.pipelines.running.replay_comparison import ReplayComparison
 from meshfold_mesh.consumers.pipelines.running.rewinder import Rewinder
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.running.stop_report import plan_stop_report
@@ -40,10 +41,15 @@ from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunne
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.durable import ProducerId, ReaderOffset
 from meshfold_mesh.protocol.closed_periods import DifferencePage, ListDifferences
-from meshfold_mesh.protocol.consumers import CLOSED_NS, ConsumerCommand, QueueDetails, TaskProgress
+from meshfold_mesh.protocol.consumers import (
+    CLOSED_NS,
+    ConsumerCommand,
+    PendingCommand,
+    QueueDetails,
+    TaskProgress,
+)
 from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
-from meshfold_mesh.protocol.supersessions import NEVER
 
 __all__ = ("GraphRunner",)
 
@@ -56,7 +62,7 @@ DRAIN_S: Final = 1.0
 #: Seconds that `Consumer.ready` waits for the last event to be found.
 #: Without a broker, that may not be possible.
 SEEK_S: Final = 3.0
-#: Seconds before it checks again whether the broker has the results of a rewind.
+#: Seconds before a rewind tries again to read the stored results.
 RETRY_S: Final = 5.0
 
 
@@ -115,7 +121,10 @@ class GraphRunner(TaskRunner):
             lambda: inputs.revisions.has_backlog,
         )
         self._differences = DifferenceLists(context, graph, checkpoints, self.commit)
-        inputs.superseded.on_skipped = lambda state: self.request_report(state)
+        #: set by the first response of the voters, and by each checkpoint
+        self._has_learned = asyncio.Event()
+        self._has_committed = asyncio.Event()
+        self._former_producers: list[bytes] = []
         self._committed_letters = len(graph.dead)
         self.totals = context.totals(graph.spec.name.task)
         # Partitions acknowledge together.
@@ -165,8 +174,11 @@ class GraphRunner(TaskRunner):
         values = self._repairs.gauges() | {CLOSED_NS: self.state.repairs.closed_ns}
         return {name: value for name, value in values.items() if value > 0}
 
-    def learn_closed(self, closed_ns: int) -> None:
-        """See `TaskRunner.learn_closed`."""
+    def learn(self, answer: PendingCommand) -> None:
+        """See `TaskRunner.learn`."""
+        closed_ns = answer.closed_ns
+        self._former_producers = answer.former_producers
+        self._has_learned.set()
         past = self.state.repairs.past
         self._repairs.knows_closed_time = True
         if (repeats := self.state.results.repeats) is not None:
@@ -203,6 +215,7 @@ class GraphRunner(TaskRunner):
                 self._pace.run(),
                 self._repairs.run(),
                 self._halt_workers_at_shutdown(),
+                self._compare_replay(),
                 self._finish_recomputing(),
                 *(
                     window.run(self._steps.between_steps, self.task.has_room, self._window_opened)
@@ -218,16 +231,39 @@ class GraphRunner(TaskRunner):
                 if not waiter.done():
                     waiter.set_exception(self._over())
 
+    async def _compare_replay(self) -> None:
+        """End the replay of an operator's rewind. This never returns."""
+        state = self.state
+        await self._rewinder.has_replayed.wait()
+        await self._has_learned.wait()
+        assert state.replayed is not None
+        between_steps = self._steps.between_steps
+        comparison = ReplayComparison(
+            self._context, state, state.replayed, self.checkpoints, between_steps, self.commit
+        )
+        while not self._steps.has_stopped:
+            try:
+                next_ns = await comparison.run(self._former_producers)
+            except MeshfoldError as error:
+                what = f"new events wait, because its rewind cannot compare the results yet: {error.what}"
+                self.graph.problems.report("rewind", what, fix=error.fix or "wait", severity="warning")
+                await asyncio.sleep(RETRY_S)
+            else:
+                async with between_steps:
+                    self._rewinder.end_pass(next_ns)
+                self._commit_now()
+        await asyncio.Event().wait()
+
     async def _finish_recomputing(self) -> None:
-        """After a rewind, tell the voters when the broker has its results. This never returns."""
+        """After a rewind, tell the voters when the broker has its corrections. This never returns."""
         head = self.state.head
         while head.is_recomputing and head.rewind is None:
             with contextlib.suppress(MeshfoldError):
-                if (command := await self._rewinder.repetition()) is not None:
-                    await self.seek(command)
-                    break
-                # The first checkpoint has the last progress report that consumers downstream wait for.
                 await self.commit()
+                while self.state.repairs.is_rewinding:
+                    self._has_committed.clear()
+                    await self._has_committed.wait()
+                # The outputs of a checkpoint are released before the next one is taken.
                 await self.commit()
                 await self.checkpoints.wait_until_stored()
                 async with self._checkpointing:
@@ -236,7 +272,8 @@ class GraphRunner(TaskRunner):
                 if head.rewind is None:
                     head.is_recomputing = False
                     await self.commit()
-                    self.request_report(head.state_id)
+                    self.request_report()
+                    break
             await asyncio.sleep(RETRY_S)
         await asyncio.Event().wait()
 
@@ -303,10 +340,8 @@ class GraphRunner(TaskRunner):
         return list(letters)
 
     def can_apply(self, command: ConsumerCommand, received_s: float) -> bool:
-        """A rewind replays only what the task has passed, which must include its recomputed inputs."""
-        if command.is_forward or self.inputs.superseded.outdated_ns == NEVER or self.dead.is_full:
-            return True
-        return self.inputs.has_read(command.end_ns, received_s)
+        """See `TaskRunner.can_apply`."""
+        return command.is_forward or self._rewinder.can_begin(command, received_s)
 
     async def seek(self, command: ConsumerCommand) -> None:
         """See `TaskRunner.seek`."""
@@ -316,15 +351,6 @@ class GraphRunner(TaskRunner):
                 # The next run applies the command.
                 raise self._over()
             self._rewinder.seek(command)
-
-    def check_inputs(self, *, will_rewind: bool) -> None:
-        """See `TaskRunner.check_inputs`."""
-        if self.spec.kind == "pipeline":
-            self.inputs.superseded.check(self._node, will_rewind=will_rewind)
-
-    @property
-    def _node(self) -> str:
-        return self._context.me.name if self.checkpoints.is_local else ""
 
     def offset(self) -> ReaderOffset:
         """See `TaskRunner.offset`."""
@@ -347,8 +373,6 @@ class GraphRunner(TaskRunner):
             ),
             dead=self.dead_events(),
             caught_up=self.inputs.caught_up and rewind is None,
-            state_id=head.state_id,
-            recomputed_ns=head.recomputed_ns,
             is_recomputing=head.is_recomputing,
             limitation=self.spec.limitation,
             ordered_inputs=sorted(route.address for route in self.spec.ordered_inputs),
@@ -374,7 +398,9 @@ class GraphRunner(TaskRunner):
 
     @property
     def _is_paused(self) -> bool:
-        """Whether a pipeline takes no more events, because it or its node is stopping."""
+        """Whether a pipeline takes no more events: it or its node is stopping, or a rewind needs that."""
+        if self._rewinder.has_replayed.is_set() or self._rewinder.is_preparing:
+            return True
         if self._reads_last_events is not None:
             return not self._reads_last_events
         return self._shutdown.has_begun and self.spec.kind == "pipeline"
@@ -498,7 +524,6 @@ class GraphRunner(TaskRunner):
             raise
 
     async def _read_all(self) -> None:
-        await self.state.results.kept.load(self._context, self.state.graph, self.checkpoints)
         steps = self._steps
         is_full = self._is_full()
         while True:
@@ -525,7 +550,6 @@ class GraphRunner(TaskRunner):
                 await self._rewinder.learn_purges()
                 async with steps.between_steps:
                     self._rewinder.end_if_replayed()
-            self._rewinder.check_backlog()
             has_passed_probe = was_probing and self.state.head.probe is None
             is_full = self._is_full()
             if steps.has_stopped or is_full or has_passed_probe or self.inputs.needs_checkpoint:
@@ -632,6 +656,7 @@ class GraphRunner(TaskRunner):
         # 4. Release the outputs.
         await self._send(outputs, self.state.producer_id)
         self._repairs.released()
+        self._has_committed.set()
         if self.checkpoints.state.outputs:
             # Record that they are sent, so that no later run sends them again after they have expired.
             self._commit_in(QUIET_S_MIN)

@@ -1,6 +1,6 @@
 """After a rewind, withdraws the latest values of the keys for which a task has no result any more.
 
-A route without `retention` gets the results as events of the node, so supersessions do not apply to them.
+A route without `retention` gets the results as events of the node, so no repair finds them.
 Their reading id names the task's producer and state instead.
 """
 
@@ -14,6 +14,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CORRECTIONS_LEVEL, WITHDRAWN, publish_version
 from meshfold_mesh.consumers.checkpoints.outputs import state_mark
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Range, key_text
 from meshfold_mesh.consumers.runner import RunContext, task_producers
 from meshfold_mesh.durable.history.latest import LatestSearch
 from meshfold_mesh.durable.history.selection import Selection
@@ -52,7 +53,8 @@ def _obsolete(context: RunContext, state: TaskGraph, values: list[Event[Any]]) -
     producers = task_producers(context, state.spec.inputs, state.producer_id)
     own = {state_mark(producer, b"") >> 8 * STATE_ID_BYTES for producer in producers}
     current = state_mark(state.producer_id.producer(context.me.identity.tag), state.head.state_id)
-    for value in values:
+    results = state.repairs.past.rewind_limits or Range(ALL_KEYS, FIRST_NS, LAST_NS)
+    for value in (own for own in values if results.has(key_text(own), own.time)):
         mark = value.reading_digest or 0
         if mark >> 8 * STATE_ID_BYTES in own and mark != current and value.time >= state.head.recomputed_ns:
             yield value

@@ -7,6 +7,7 @@ from typing import Final
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
+from meshfold_core.model.address import Address
 from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.gap_records import Uncorrected
@@ -16,7 +17,7 @@ from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, 
 from meshfold_mesh.consumers.pipelines.corrections.repairs import RETRIES_NS
 from meshfold_mesh.consumers.pipelines.running.checkpoint_store import CheckpointStore
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.ranges import Range, joined_key, key_text
+from meshfold_mesh.consumers.ranges import ALL_KEYS, LAST_NS, Range, joined_key, key_text
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_native import Gap
@@ -25,8 +26,9 @@ __all__ = ("RepairRunner",)
 
 _log = get_logger("meshfold.mesh")
 
-#: Repairs get at most this share of the time.
+#: Repairs get at most this share of the time, and those of a rewind the second.
 SHARE: Final = 0.2
+REWIND_SHARE: Final = 0.5
 #: Seconds between two checks of the ranges that are open, and before a repair that has failed is repeated.
 CHECK_S: Final = 1.0
 RETRY_S: Final = 5.0
@@ -115,7 +117,21 @@ class RepairRunner:
             # Some results of the input so far are still to come.
             self._free_s = self._now() + CHECK_S / 10
         elif (plan := self._repairs.begin(state.commands.gaps.doubtful())) is not None:
-            self._begun = plan, CheckpointStore(self._context, state, offset, plan.results.until_ns)
+            store = CheckpointStore(self._context, state, offset, plan.results.until_ns)
+            self._begun = plan, store
+            if plan.rewound is not None:
+                self._begun = (
+                    plan._replace(doubtful=[*plan.doubtful, *self._lacking_rows()]),
+                    store.for_rewind(),
+                )
+
+    def _lacking_rows(self) -> list[Range]:
+        """Return the results that may lack a row of a table. The store does not show an accepted loss."""
+        tables = self._state.spec.table_inputs
+        since_ns = self._state.commands.gaps.lost_since_ns(
+            lambda text: any(table.addr.covers(Address.parse(text)) for table in tables)
+        )
+        return [] if since_ns is None else [Range(ALL_KEYS, since_ns, LAST_NS)]
 
     def released(self) -> None:
         """Record that the outputs of that checkpoint are on their way."""
@@ -126,24 +142,27 @@ class RepairRunner:
     async def run(self) -> None:
         """Run each repair that has begun. This never returns."""
         while True:
-            plan, store = await self._ready.get()
-            try:
-                await self._checkpoints.wait_until_stored()
-                began_s = self._now()
-                outcome = await repair(plan, store)
-                if plan.is_erasure:
-                    await add_erasures(plan, store, outcome)
-            except MeshfoldError as error:
-                self._failed(error)
-            else:
-                self._error = ""
-                self._free_s = self._now() + (self._now() - began_s) * (1 / SHARE - 1)
-                async with self._between_steps:
-                    if self._repairs.invalid.taken:
-                        self._end(plan, outcome)
-                        if outcome.is_complete and len(self._state.spec.outputs) == 1:
-                            self._fill(store, plan)
+            await self._run(*await self._ready.get())
             self._wake()
+
+    async def _run(self, plan: RepairPlan, store: CheckpointStore) -> None:
+        try:
+            await self._checkpoints.wait_until_stored()
+            began_s = self._now()
+            outcome = await repair(plan, store)
+            if plan.is_erasure:
+                await add_erasures(plan, store, outcome)
+        except MeshfoldError as error:
+            self._failed(error)
+        else:
+            self._error = ""
+            share = SHARE if plan.rewound is None else REWIND_SHARE
+            self._free_s = self._now() + (self._now() - began_s) * (1 / share - 1)
+            async with self._between_steps:
+                if self._repairs.invalid.taken:
+                    self._end(plan, outcome)
+                    if outcome.is_complete and len(self._state.spec.outputs) == 1:
+                        self._fill(store, plan)
 
     def _failed(self, error: MeshfoldError) -> None:
         if error.what != self._error:
@@ -153,7 +172,8 @@ class RepairRunner:
 
     def _end(self, plan: RepairPlan, outcome: RepairOutcome) -> None:
         state = self._state
-        if self._repairs.past.closed_ns > max(plan.closed_ns, plan.results.since_ns):
+        is_closed = self._repairs.past.closed_ns > max(plan.closed_ns, plan.results.since_ns)
+        if is_closed and plan.rewound is None:
             # Its period was closed meanwhile.
             self._repairs.give_up(0)
             return

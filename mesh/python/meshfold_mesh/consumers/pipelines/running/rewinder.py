@@ -15,21 +15,22 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.producer_keys import producer_key
 from meshfold_mesh.consumers.commands import input_counts, moved, skipped_events
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
-from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns, window_ns
+from meshfold_mesh.consumers.pipelines.analysis.lookback import window_ns
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.rebuild.missing_input import ALL_INPUTS, InputGap
-from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.rebuild.new_inputs import extended_offset
+from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind, rewound_range
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.steps.step_attempts import RESULT_PREFIX
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.ranges import FIRST_NS
-from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS
+from meshfold_mesh.consumers.runner import RunContext, has_unreplayable_predecessor
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
-from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
+from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, RewindLimits
 from meshfold_mesh.protocol.lineage import DURABLE_LOCATE, LocateRoute
-from meshfold_mesh.protocol.supersessions import ALL_TIMES, NEVER
+from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import waiting_origins
 
 __all__ = ("Rewinder",)
@@ -53,7 +54,6 @@ class Rewinder:
         self._state = state
         self._inputs = inputs
         self._steps = steps
-        self._last_kept_ns = 0
         #: Whether this run has to end, and the offset at which the next one then starts.
         self._is_restarting = False
         self._next_offset: ReaderOffset | None = None
@@ -61,7 +61,12 @@ class Rewinder:
         self._drained_at: float | None = None
         self._drained_events = 0
         self._reported_ns = 0
-        self._has_read_backlog = asyncio.Event()
+        #: set when the results of an operator's rewind can be compared. Nothing is read from then on
+        self.has_replayed = asyncio.Event()
+        #: whether `prepare` runs. Nothing is read meanwhile
+        self.is_preparing = False
+        #: what it has found for a task that `_is_new`
+        self._stored_offset: ReaderOffset | None = None
         #: by address: when an input was last purged, as far as it has asked the voters
         self._purged_ns: dict[str, int] = {}
 
@@ -73,6 +78,11 @@ class Rewinder:
     def _passed(self) -> ReaderOffset:
         rewind = self._state.replay.rewind
         return self._inputs.offset().copy() if rewind is None else rewind.passed
+
+    @property
+    def _is_new(self) -> bool:
+        """Whether it has read nothing. It may still have results, if it has lost its checkpoint."""
+        return not any(seen.ranges for seen in self._passed.sources.values())
 
     def offset_to_save(self) -> ReaderOffset | None:
         """Return the offset for the next checkpoint, or None for that of a new task."""
@@ -153,17 +163,6 @@ class Rewinder:
     def _begin(self, rewind: Rewind) -> None:
         state = self._state
         rewind.include(state.replay.rewind)
-        if not rewind.is_silent:
-            state.head.recompute(ALL_TIMES if rewind.since_ns is None else rewind.since_ns)
-            state.repairs.past.reopen(FIRST_NS if rewind.since_ns is None else rewind.since_ns)
-            state.repairs.forget(FIRST_NS if rewind.since_ns is None else rewind.since_ns)
-            for route in (route for route in state.spec.outputs if route.has_history and not route.local):
-                self._context.durable.indexer.of(route).cut()
-            has_predecessors = state.results.repeats is not None and self._context.me.predecessors is not None
-            state.commands.gaps.recompute(rewind.since_ns or 0, has_predecessors=has_predecessors)
-        if any(port.is_output for port in state.spec.remote_ports):
-            # Their backpressure compares the numbers in the graph with those that were published.
-            rewind.since_ns = None
         state.head.begin_rewind(rewind)
         if state.replay.extended_offset is None:
             # A new input is read after the rewind, which is too late for a state that also has another one.
@@ -176,13 +175,18 @@ class Rewinder:
         return max(command.expired_ns, self._context.log.outboxes.expired_ns(self._state.spec.inputs))
 
     async def prepare(self, command: ConsumerCommand) -> None:
-        """Read what `seek` needs, at any time before it. It raises the errors of `Node.history`."""
-        state = self._state
-        if not command.is_forward:
-            expired_ns = self._expired_ns(command)
-            self._last_kept_ns = await state.results.kept.last_window_ns(
-                self._context, state.graph, expired_ns
-            )
+        """Find the offset up to which a new task is rewound. It raises the errors of `LogReader.poll`."""
+        spec = self._state.spec
+        if command.is_forward or not self._is_new:
+            return
+        self.is_preparing = True
+        try:
+            filters = {} if spec.partitioner is None else spec.partitioner.filters(int(spec.name.task))
+            start = ReaderOffset(missed=self._passed.missed, partitions=self._passed.partitions)
+            log = self._context.log
+            self._stored_offset = await extended_offset(log, start, spec.inputs, command.end_ns, filters)
+        finally:
+            self.is_preparing = False
 
     def seek(self, command: ConsumerCommand) -> None:
         """Apply a command. It raises the errors of `Task.clear`."""
@@ -192,52 +196,11 @@ class Rewinder:
         if command.is_forward:
             state.counters["skipped"] += skipped or 0
             self._seek_forward(command)
-        elif not command.is_downstream or self._inputs.superseded.outdated_ns < NEVER:
+        elif not command.is_downstream:
             self._seek_backward(command)
         if not command.is_downstream:
             state.commands.update_skip_rules(command)
-            if self._may_repeat(command):
-                state.replay.watch_backlog(command)
-            else:
-                state.replay.forget_backlog()
         state.commands.seek = CommandResult(command.id, skipped)
-
-    def _may_repeat(self, command: ConsumerCommand) -> bool:
-        """Return whether late events may repeat a command: only once, and without side effects."""
-        state = self._state
-        return (
-            not command.is_forward
-            and command.id != state.commands.seek.id
-            and state.spec.is_stateful
-            and state.spec.reads_progress
-            and state.task.can_replay(kept=Dependencies(state.graph).operators)
-        )
-
-    def check_backlog(self) -> None:
-        """Let `repetition` continue if the task has read the input that was stored before its rewind."""
-        inputs = self._inputs
-        if (backlog := self._state.replay.backlog) is not None and (
-            inputs.caught_up or inputs.offset().stream_offset.time_ns > backlog.end_ns
-        ):
-            self._has_read_backlog.set()
-
-    async def repetition(self) -> ConsumerCommand | None:
-        """Wait for that input, and return the command that repeats the rewind if some of it was late.
-
-        It raises the errors of `DurableLog.state`.
-        """
-        state = self._state
-        if (backlog := state.replay.backlog) is None:
-            return None
-        await self._has_read_backlog.wait()
-        if not backlog.has_late_events:
-            if state.replay.backlog is backlog:
-                state.replay.forget_backlog()
-            return None
-        stored = [await self._context.log.state(route) for route in state.spec.inputs if not route.local]
-        expired_ns = max([backlog.expired_ns, *(route.expired_ns for route in stored if route)])
-        command_id = state.commands.seek.id
-        return ConsumerCommand(command_id, "seek_backward", time_ns=backlog.time_ns, expired_ns=expired_ns)
 
     def _seek_forward(self, command: ConsumerCommand) -> None:
         target = moved(self._passed, command)
@@ -249,28 +212,18 @@ class Rewinder:
             self._state.rebuild.add_unreplayed(rewind)
             self._end(rewind, target)
         else:
-            if not self._state.spec.remote_ports:
-                rewind.since_ns = max(rewind.since_ns or 0, command.time_ns)
-                kept = self._state.results.kept.saved
-                kept.since_ns = max(kept.since_ns, command.time_ns)
+            rewind.since_ns = max(rewind.since_ns or 0, command.time_ns)
             self._restart(self._inputs.found_offset())
 
-    def _recomputable(self, command: ConsumerCommand, since_ns: int) -> int | None:
-        """Return the time from which results are recomputed, or None for all.
+    def _retained_ns(self, command: ConsumerCommand) -> int:
+        """Return the time of the first result that has lost no input, unless all later ones have, too."""
+        if not command.expired_ns:
+            return FIRST_NS
+        lookbacks = self._state.rebuild.lookbacks().values()
+        lookback_ns = max([window_ns(self._state.graph), *(ns for ns in lookbacks if ns < END_OF_TIME_NS)])
+        return min(self._now_ns, command.expired_ns + lookback_ns) + 1
 
-        A result that depends on expired input stays as it is, unless all later ones do, too. The time is
-        in whole milliseconds, so that a table with less precision can tell which rows it affects.
-        """
-        if command.expired_ns:
-            lookbacks = self._state.rebuild.lookbacks().values()
-            lookback_ns = max(
-                [window_ns(self._state.graph), *(ns for ns in lookbacks if ns < END_OF_TIME_NS)]
-            )
-            kept_ns = max(command.expired_ns + lookback_ns, self._last_kept_ns)
-            since_ns = max(since_ns, min(self._now_ns, kept_ns) + 10**6)
-        return since_ns - since_ns % 10**6 if since_ns > 0 else None
-
-    def _awaited(self, expired_ns: int) -> list[tuple[str, bytes]]:
+    def _awaited(self, *, has_expired: bool) -> list[tuple[str, bytes]]:
         """See `Rewind.awaited`."""
         passed = self._passed
         addresses = {parse_address(address).tag: address for address in passed.first_keys}
@@ -282,47 +235,71 @@ class Rewinder:
             if tag in addresses
             and (known := passed.producers.get(producer_key(tag, producer)))
             and known.stored_ns <= self._now_ns - SILENT_NS
-            and expired_ns
+            and has_expired
         ]
 
     def _seek_backward(self, command: ConsumerCommand) -> None:
         state = self._state
         state.start_repairs()
-        awaited = self._awaited(command.expired_ns)
+        past = state.repairs.past
+        awaited = self._awaited(has_expired=command.expired_ns > 0)
         state.clear("state")
-        asked_ns = NEVER if command.is_downstream else command.time_ns or 0
-        state.head.extend_back_to(asked_ns)
-        since_ns = self._apply_supersessions(command, asked_ns)
-        time_ns = self._recomputable(command, since_ns)
+        state.head.extend_back_to(command.time_ns or 0)
+        since_ns = command.time_ns or FIRST_NS
+        if state.replay.rewound is not None:
+            since_ns = min(since_ns, state.replay.rewound.since_ns)
+        retained_ns = self._retained_ns(command)
+        first_ns = max(since_ns, retained_ns) if since_ns < past.foreign_ns else since_ns
+        results = rewound_range(first_ns, command.limits or RewindLimits())
         # Skipped results are recomputed. The dead letter of an event is removed when the event is replayed.
         state.dead.cancel_redrives()
-        results = (letter for letter in state.dead.find() if letter.id.startswith(RESULT_PREFIX))
-        state.dead.remove(letter for letter in results if letter.at_ms >= (time_ns or 0) // 10**6)
-        rewind = Rewind(self._passed, self._now_ns, time_ns, awaited=awaited)
-        self._begin(rewind)
-        state.results.kept.begin(state.graph, max(0, since_ns), rewind, command.expired_ns)
+        skipped = (letter for letter in state.dead.find() if letter.id.startswith(RESULT_PREFIX))
+        state.dead.remove(own for own in skipped if not command.limits and own.at_ms >= first_ns // 10**6)
+        state.head.recompute(max(since_ns, retained_ns))
+        past.rewind_limits = None if command.limits is None else results
+        past.replayed_ns = {}
+        past.expired_ns = command.expired_ns
+        passed = self._stored_offset if self._is_new and self._stored_offset else self._passed
+        past.unskipped_ns = passed.since_ns or 0
+        past.state_ns = FIRST_NS
+        state.repairs.forget(LAST_NS if command.limits else first_ns)
+        if command.limits is None:
+            is_inherited = has_unreplayable_predecessor(self._context, state.spec.inputs)
+            past.reopen(max(first_ns, past.foreign_ns) if is_inherited else first_ns)
+            state.commands.gaps.recompute(max(0, since_ns), retained_ns, command.expired_ns)
+        self._begin(Rewind(passed, self._now_ns, first_ns if first_ns > 0 else None, awaited=awaited))
 
-    def _apply_supersessions(self, command: ConsumerCommand, asked_ns: int) -> int:
-        """Return the time from which results change, because the new state lacks the superseded inputs."""
-        outdated_ns = self._inputs.superseded.apply()
-        changed_ns = outdated_ns - lookahead_ns(self._state.graph) if outdated_ns < NEVER else asked_ns
-        repairs = self._state.repairs
-        # With `closed_after="0s"`, it is only rewinds that correct results.
-        closed_ns = repairs.closed_ns if repairs.closed_after_ns else repairs.past.closed_ns
-        if changed_ns < min(asked_ns, closed_ns):
-            repairs.check_closed(changed_ns)
-            # `_recomputable` rounds down.
-            changed_ns = closed_ns + -closed_ns % 10**6
-        since_ns = min(asked_ns, changed_ns)
-        return max(since_ns, self._start_ns) if command.is_downstream else since_ns
+    def can_begin(self, command: ConsumerCommand, received_s: float) -> bool:
+        """See `TaskRunner.can_apply`, for a rewind."""
+        state = self._state
+        if state.replay.rewound is not None:
+            # Together they would change results that neither has.
+            return not (command.limits or state.repairs.past.rewind_limits)
+        is_repaired = state.repairs.covers_all and state.repairs.closed_after_ns is None
+        if is_repaired or self._is_new or state.dead.is_full or state.task.is_retrying():
+            return True
+        # It replays only what the task has passed, and nothing would correct the results of late input.
+        if not (state.spec.is_stateful and state.task.can_replay(kept=Dependencies(state.graph).operators)):
+            return True
+        return state.replay.rewind is None and self._inputs.has_read(command.end_ns, received_s)
 
-    @property
-    def _start_ns(self) -> int:
-        """The event time that `since` names, or 0. An age named an earlier time at the first start."""
-        start = self._state.spec.start
-        if start is None or start.position.age_ns is not None:
-            return 0
-        return start.position.event_time_ns or 0
+    def end_pass(self, next_ns: int | None) -> None:
+        """End the replay of an operator's rewind.
+
+        :param next_ns: see `ReplayComparison.run`
+        """
+        state = self._state
+        rewind = state.replay.rewind
+        if self._steps.has_stopped or rewind is None:
+            return
+        if next_ns is None:
+            self._end(rewind, rewind.passed)
+        else:
+            awaited = self._awaited(has_expired=state.head.recomputed_ns > (rewind.since_ns or FIRST_NS))
+            state.clear("state")
+            since_ns = next_ns if next_ns > FIRST_NS else None
+            state.head.begin_rewind(structs.replace(rewind, since_ns=since_ns, awaited=awaited))
+            self._restart(state.head.first_offset)
 
     async def learn_purges(self) -> None:
         """At the end of a replay, ask the voters whether the input that it has not found was purged."""
@@ -338,7 +315,7 @@ class Rewinder:
 
     def end_if_replayed(self) -> None:
         """End the rewind or the backfill of this run if nothing is left to replay."""
-        if self._steps.has_stopped or self._state.task.is_paused():
+        if self._steps.has_stopped or self._state.task.is_paused() or self.has_replayed.is_set():
             return
         if self._state.replay.rewind is not None:
             self._check_rewind(self._state.replay.rewind)
@@ -380,8 +357,10 @@ class Rewinder:
         if not (self._inputs.push_gaps() and self._inputs.release_results()) or self._state.task.is_paused():
             return
         if self._state.task.is_idle() or now >= self._drained_at + ACTORS_S:
-            self._state.results.kept.end_replay(self._now_ns)
-            self._end(rewind, rewind.passed)
+            if rewind.is_silent:
+                self._end(rewind, rewind.passed)
+            else:
+                self.has_replayed.set()
 
     def _report_if_slow(self, rewind: Rewind) -> None:
         if self._now_ns - max(rewind.began_ns, self._reported_ns) > SLOW_S * 1e9:
@@ -411,6 +390,6 @@ class Rewinder:
         state.task.restore_unchanged()
         state.recorder.repeat_acceptance()
         state.head.end_rewind(rewind, recomputed)
-        if not rewind.is_silent:
-            state.commands.gaps.remove_late(rewind.since_ns or 0, NEVER)
+        if self.has_replayed.is_set() and state.repairs.past.rewind_limits is None:
+            state.commands.gaps.remove_late(rewind.since_ns or 0)
         self._restart(offset)

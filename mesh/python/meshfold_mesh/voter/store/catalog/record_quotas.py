@@ -165,10 +165,6 @@ class RecordQuotas:
             self._add(charges, -1)
             self._reserved -= keys
 
-    def require_rewind(self, account: str, size_bytes: int) -> None:
-        """Raise `TooLarge` unless a member has room for further supersessions of this size."""
-        self._check(_Charge(account, "rewinds", size_bytes))
-
     def _check(self, charge: _Charge) -> None:
         account, resource, amount = charge
         budget = self._budgets[resource]

@@ -263,7 +263,7 @@ class _TaskRecordOfLevel3(msgspec.Struct, frozen=True):
     #: whether its consumer no longer has this task, or it has never run. The record is retained, so that a
     #: late report does not recreate the task
     is_removed: bool = False
-    #: the state ids that it has reported, with the current one last
+    #: unused
     state_ids: tuple[bytes, ...] = ()
     #: whether a rewind that an operator has requested is pending or in progress
     may_supersede: bool = False
@@ -274,8 +274,8 @@ class TaskRecord(_TaskRecordOfLevel3, frozen=True):
 
     #: see `RegisterTask.resume`
     resume: bytes = b""
-    #: the states that it had on the predecessors of its node, each as a producer and a state id
-    inherited_states: tuple[bytes, ...] = ()
+    #: the producers that it had on the predecessors of its node
+    earlier_producers: tuple[bytes, ...] = ()
 
     @property
     def routes(self) -> list[str]:
@@ -404,6 +404,27 @@ class StoreCatalog:
 
         self._log.state.observe(f"{PREFIX}consumer/", update)
         return keys
+
+    def former_producers(self, key: str) -> list[bytes]:
+        """The producers whose results a task may withdraw, because an operator rewinds it.
+
+        They are those of its consumer's removed partitions, and from before a migration of its checkpoint.
+        The voters derive each producer from the node or the consumer, so no task can name another writer.
+        """
+        if key not in self.rewound_tasks:
+            return []
+        values = self._log.state.values
+        task = TASK_RECORD.decode(values[f"{PREFIX}consumer/{key}"].value)
+        saved = self._log.state.snapshot(f"{PREFIX}consumer/{task.name} ").values()
+        removed = [record for own in saved if (record := TASK_RECORD.decode(own.value)).is_removed]
+        if (
+            task.is_removed
+            or task.task not in ("0", "main")
+            or not any(own.token for own in (task, *removed))
+        ):
+            return []
+        producers = {producer for own in removed for producer in (own.producer, *own.earlier_producers)}
+        return sorted(producers - {b"", task.producer, *task.earlier_producers})
 
     def failover_producers(self, consumer: str, address: Address) -> list[bytes]:
         """The producers of the tasks of a consumer with failover that may write a route."""

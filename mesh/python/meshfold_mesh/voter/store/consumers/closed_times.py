@@ -20,8 +20,8 @@ _RECORD: Final = Codec("control.closed_time", int, since=CORRECTIONS_LEVEL)
 
 
 def reopens(command: ConsumerCommand | None) -> bool:
-    """Return whether a command is a rewind that an operator has submitted for this consumer."""
-    return command is not None and not (command.is_forward or command.is_downstream)
+    """Return whether a command is a rewind of all results from a time on."""
+    return command is not None and not (command.is_forward or command.is_downstream or command.limits)
 
 
 def _key(task_key: str) -> str:
@@ -38,7 +38,7 @@ class ClosedTimes:
         """Return the time that applies after a command, or 0 if nothing is closed."""
         saved = self._log.state.values.get(_key(task_key))
         closed_ns = 0 if saved is None else _RECORD.decode(saved.value)
-        return min(closed_ns, command.time_ns or 0) if command and reopens(command) else closed_ns
+        return min(closed_ns, command.time_ns or 0) if reopens(command) and command else closed_ns
 
     async def _set(self, task_key: str, closed_ns: int) -> None:
         if closed_ns == self.of(task_key):

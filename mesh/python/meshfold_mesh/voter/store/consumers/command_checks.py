@@ -8,7 +8,6 @@ from meshfold_mesh.durable.position import CLOCK_SKEW_NS
 from meshfold_mesh.protocol.closed_periods import ClosePeriod
 from meshfold_mesh.protocol.consumers import ConsumerCommand, ConsumerKind, SubmitCommand
 from meshfold_mesh.voter.store.catalog.store_catalog import TaskRecord
-from meshfold_mesh.voter.store.consumers.closed_times import reopens
 
 __all__ = ("require_closable", "require_support")
 
@@ -25,6 +24,9 @@ def require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
             fix="empty it with `meshfold queue purge`, or declare it under a new name with since=",
             item=name,
         )
+    if query.limits is not None and (kind, query.action) != ("pipeline", "seek_backward"):
+        what = f"--until, --device and --key limit only the rewind of a pipeline, and {name} is a {kind}"
+        raise WiringError(what, fix="leave them out", item=name)
     if kind == "pipeline" and query.event:
         raise WiringError(
             f"{name} is a pipeline, which cannot skip a single event",
@@ -43,6 +45,6 @@ def require_closable(query: ClosePeriod, tasks: Sequence[tuple[TaskRecord, Consu
         if task.kind != "pipeline":
             fix = "close the pipeline that computes its input"
             raise WiringError(f"{name} is a {task.kind}, which has no results to close", fix=fix, item=name)
-        if reopens(command) or task.progress.is_recomputing:
+        if (command is not None and not command.is_forward) or task.progress.is_recomputing:
             fix = "let it finish, or cancel it with `meshfold consumer cancel` if it has not begun"
             raise WiringError(f"a rewind of {name} has yet to change its results", fix=fix, item=name)

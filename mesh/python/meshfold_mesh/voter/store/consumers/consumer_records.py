@@ -15,10 +15,9 @@ import msgspec
 
 from meshfold_consensus.elections import PREFIX as ELECTIONS
 from meshfold_consensus.raft_log import RaftLog
-from meshfold_core.errors import GrantDenied, WiringError
+from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
-from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.options import PARTITIONS_MAX
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.durable.entry import ProducerId
@@ -29,9 +28,7 @@ from meshfold_mesh.member.consumer_names import (
     allow_running,
     consumer_pattern,
     may_list_consumer,
-    require_consumer_control,
 )
-from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.access import StoredObject
@@ -40,6 +37,7 @@ from meshfold_mesh.protocol.closed_periods import CONSUMER_CLOSE, ClosedPeriod, 
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
     CONSUMER_COMMAND,
+    CONSUMER_COMMAND_RECORD,
     CONSUMER_LIST,
     CONSUMER_MOVE,
     CONSUMER_PENDING,
@@ -48,6 +46,7 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_TASKS,
     CONSUMER_UNREGISTER,
     TASK_PROGRESS,
+    CommandEffects,
     ConsumerCommand,
     ConsumerName,
     FindProducer,
@@ -69,15 +68,6 @@ from meshfold_mesh.protocol.partition import Partition
 from meshfold_mesh.protocol.producer_groups import consumer_group
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.protocol.succession import CONSUMER_INHERIT, InheritedTask, InheritTask, replaced_tags
-from meshfold_mesh.protocol.supersessions import (
-    DOWNSTREAM_SHOWN_MAX,
-    NEVER,
-    Downstream,
-    DownstreamConsumer,
-    Limitation,
-    Recomputing,
-    Supersession,
-)
 from meshfold_mesh.rpc.request_work import RequestWork
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
@@ -91,11 +81,9 @@ from meshfold_mesh.voter.store.catalog.store_catalog import (
     TaskRecord,
     task_key,
 )
-from meshfold_mesh.voter.store.consumers.closed_times import ClosedTimes
+from meshfold_mesh.voter.store.consumers.closed_times import ClosedTimes, reopens
 from meshfold_mesh.voter.store.consumers.command_checks import require_closable, require_support
-from meshfold_mesh.voter.store.consumers.downstream import ConsumerKey, ConsumerTopology
 from meshfold_mesh.voter.store.consumers.sole_pipelines import SolePipelines
-from meshfold_mesh.voter.store.consumers.supersession_records import SupersessionRecords
 from meshfold_mesh.voter.store.consumers.task_records import continued, stored_count
 from meshfold_security import Identity
 
@@ -109,7 +97,6 @@ PAGE_BYTES: Final = 96 * 1024
 INPUT_WORK: Final = 20
 #: The work units for checking whether a member may list a task.
 SCAN_WORK: Final = 5
-_COMMAND: Final = Codec("control.consumer_command", ConsumerCommand)
 
 _States = dict[tuple[str, Partition | None], RouteState | None]
 
@@ -127,7 +114,7 @@ class ConsumerRecords:
     """Serves the queries about consumers on the leading voter.
 
     :param fingerprint: that of the mesh
-    :param store_statement: see `StreamMonitor.store_statement`
+    :param on_rewound: is called when the rewind of a task has ended
     :param is_behind: returns `StreamMonitor.is_behind` for the address of a route
     :param count_until_now: waits briefly until the stored entries of some routes are counted
     """
@@ -144,8 +131,7 @@ class ConsumerRecords:
         quotas: RecordQuotas,
         stored: StoredRoutes,
         catalog: StoreCatalog,
-        supersessions: SupersessionRecords,
-        store_statement: Callable[[str], Awaitable[None]],
+        on_rewound: Callable[[], object],
         is_behind: Callable[[str], bool],
         count_until_now: Callable[[Sequence[str]], Awaitable[None]],
         request_work: RequestWork,
@@ -163,8 +149,7 @@ class ConsumerRecords:
         self._quotas = quotas
         self._stored = stored
         self._catalog = catalog
-        self._supersessions = supersessions
-        self._store_statement = store_statement
+        self._on_rewound = on_rewound
         self._request_work = request_work
         self._changing_commands = asyncio.Lock()
         self._sole = SolePipelines(trust, log, catalog)
@@ -186,7 +171,10 @@ class ConsumerRecords:
 
     def _command(self, key: str) -> ConsumerCommand | None:
         saved = self._log.state.values.get(COMMANDS + key)
-        return None if saved is None else _COMMAND.decode(saved.value)
+        return None if saved is None else CONSUMER_COMMAND_RECORD.decode(saved.value)
+
+    async def _put_command(self, key: str, command: ConsumerCommand) -> None:
+        await self._log.put(COMMANDS + key, CONSUMER_COMMAND_RECORD.encode(command, self._format_level()))
 
     async def _values(self, prefix: str) -> dict[str, bytes]:
         """Return the records whose keys begin with `prefix`, in key order."""
@@ -201,7 +189,7 @@ class ConsumerRecords:
         progress = TASK_PROGRESS.decode_untrusted(query.progress, "format")
         self._request_work.add(sender, INPUT_WORK * (len(progress.inputs) + len(progress.ordered_inputs)))
         for route in progress.ordered_inputs:
-            # The rewinds of other consumers parse them.
+            # A rewind parses them.
             Address.parse(route)
         inputs = [
             msgspec.structs.replace(count, route=Address.parse(count.route).text) for count in progress.inputs
@@ -235,9 +223,6 @@ class ConsumerRecords:
         was_rewound = key in self._catalog.rewound_tasks
         # Local inputs were lost with the predecessor's disk.
         record = self._continued(key, record, replaced_tags(sender) if query.sole_outputs else ())
-        if record.progress.recomputed_ns < NEVER:
-            async with self._changing_commands:
-                await self._supersede(key, record)
         value = self._encoded(record)
         if known is None or known.value != value:
             self._request_work.add(sender, INPUT_WORK * len(query.sole_outputs))
@@ -255,28 +240,16 @@ class ConsumerRecords:
                 await self._log.delete(COMMANDS + key)
                 command = None
             closed_ns = self._closed.of(key, command)
-        if record.may_supersede or was_rewound:
-            # Other sites learn of a rewind before its first result, and of its end after the last one.
-            for address in self._catalog.outputs(record):
-                await self._store_statement(address.text)
-        inputs = [parse_address(route) for route in record.routes]
-        supersessions = self._supersessions.of(inputs)
-        is_deleting = record.kind == "sink" and record.progress.limitation is None
-        recomputing = {
-            text: producers
-            for text, producers in (self.recomputing() if is_deleting else {}).items()
-            if any(route.covers(parse_address(text)) for route in inputs)
-        }
-        answer = PendingCommand(
-            None, supersessions=supersessions, recomputing=recomputing, closed_ns=closed_ns
-        )
+        if was_rewound and not record.may_supersede:
+            self._on_rewound()
         if command is not None and not command.is_forward:
-            if await self._awaits_upstream(sender, record, command):
-                return msgspec.structs.replace(answer, awaits_upstream=True)
-            expired_ns = self._expired_ns(sender, inputs)
+            expired_ns = self._expired_ns(sender, [parse_address(route) for route in record.routes])
             command = msgspec.structs.replace(command, end_ns=time.time_ns(), expired_ns=expired_ns)
-        is_superseded = command is None and self._is_superseded(record)
-        return msgspec.structs.replace(answer, command=command, is_superseded=is_superseded)
+        return PendingCommand(
+            command,
+            closed_ns=closed_ns,
+            former_producers=self._catalog.former_producers(key),
+        )
 
     def _is_retired(self, record: TaskRecord) -> bool:
         """Return whether the node that has last reported a task is retired."""
@@ -300,18 +273,6 @@ class ConsumerRecords:
     def _retired_runners(self, consumer: str) -> int:
         return sum(map(self._trust.is_retired, self._catalog.runners(consumer)))
 
-    def _is_superseded(self, record: TaskRecord) -> bool:
-        """See `PendingCommand.is_superseded`."""
-        state = record.producer + record.progress.state_id
-        outputs = self._catalog.outputs(record) if record.token else []
-        # Superseding needs a writer of the route, but no member of the producer group.
-        return any(
-            self._trust.is_retired(Identity.parse(writer.identity))
-            for address in outputs
-            if self._supersessions.of_address(address.text).get(state, Supersession()).superseded_ns < NEVER
-            for writer in self._catalog.writers(address.text).values()
-        )
-
     def _expired_ns(self, reader: Identity, inputs: Sequence[Address]) -> int:
         times_ns = (
             self._stored.expired_ns(address, self._book.opens_since(reader.tag, action, address) * 10**6)
@@ -319,117 +280,6 @@ class ConsumerRecords:
             for action in (Action.META_READ, Action.PAYLOAD_OPEN)
         )
         return max(times_ns, default=0)
-
-    async def _supersede(self, key: str, record: TaskRecord) -> None:
-        """Record that the results of a task's state replace the earlier results of its consumer.
-
-        Those of its other partitions follow with their own reports. The voters derive each producer from
-        the node or the consumer, so no task can name that of another writer.
-        """
-        values = await self._values(f"{record.name} ")
-        records = {other: TASK_RECORD.decode(value) for other, value in values.items()}
-        prefix = key.removesuffix(record.task)
-        own = [known for other, known in records.items() if other.startswith(prefix) and not known.is_removed]
-        command = self._command(key)
-        is_requested = command is not None and not command.is_forward
-        if not (record.state_ids and (is_requested or any(known.may_supersede for known in own))):
-            return
-        # It has replaced its removed partitions, and itself from before a migration of its checkpoint.
-        earlier = [known for known in records.values() if known.is_removed and (known.token or record.token)]
-        since_ns = record.progress.recomputed_ns
-        states = {
-            known.producer + state_id: Supersession(superseded_ns=since_ns)
-            for known in (*earlier, record)
-            for state_id in known.state_ids
-        }
-        states |= dict.fromkeys(record.inherited_states, Supersession(superseded_ns=since_ns))
-        states[record.producer + record.state_ids[-1]] = Supersession(recomputed_ns=since_ns)
-        for address in self._catalog.outputs(record):
-            if await self._supersessions.add(address.text, record.node, states):
-                await self._store_statement(address.text)
-
-    async def readers_of(self, address: Address) -> list[TaskRecord]:
-        """Return the tasks that supersessions on a route concern.
-
-        It raises the errors of `ControlLog.get`.
-        """
-        return [
-            record
-            for record in map(TASK_RECORD.decode, (await self._values("")).values())
-            if not record.is_removed
-            and (record.kind == "pipeline" or record.progress.limitation is None)
-            and any(parse_address(route).covers(address) for route in record.routes)
-        ]
-
-    async def _topology(self, sender: Identity) -> ConsumerTopology:
-        values = await self._values("")
-        await self._request_work.throttle(sender, SCAN_WORK * len(values))
-        return ConsumerTopology(map(TASK_RECORD.decode, values.values()), self._catalog.outputs)
-
-    def _commands_of(self, topology: ConsumerTopology, consumer: ConsumerKey) -> list[ConsumerCommand]:
-        keys = (task_key(*consumer, task.task) for task in topology.tasks[consumer])
-        return list(filter(None, map(self._command, keys)))
-
-    def _current_outputs(self, task: TaskRecord) -> list[Address]:
-        """Return the outputs of a task, or none if its node is retired."""
-        outputs = self._catalog.outputs(task)
-        writer = self._catalog.writer(outputs[0].text, bytes.fromhex(task.node_id)) if outputs else None
-        return [] if writer is None or self._trust.is_retired(Identity.parse(writer.identity)) else outputs
-
-    def _is_recomputing(self, task: TaskRecord) -> bool:
-        return task.may_supersede and task.progress.is_recomputing and bool(self._current_outputs(task))
-
-    def recomputing(self) -> Recomputing:
-        """Return the rewinds that have yet to store results, including those that have not begun."""
-        commands = (key.removeprefix(COMMANDS) for key in self._log.state.snapshot(COMMANDS))
-        pending = {key for key in commands if (command := self._command(key)) and not command.is_forward}
-        producers = {address: {b""} for address in self._supersessions.recomputing_mirrors()}
-        for prefix in {key.rpartition(" ")[0] for key in pending | self._catalog.rewound_tasks}:
-            name, node = prefix.split(" ")
-            tasks = self._records(task_key(name, node, ""))
-            if any(
-                # Only a task with failover can apply its command on another node.
-                (key in pending and (task.token or not self._is_retired(task)))
-                or (not task.is_removed and self._is_recomputing(task))
-                for key, task in tasks.items()
-            ):
-                # It also supersedes its results from before a migration of its checkpoint.
-                others = self._records(task_key(name, "", "") if node else f"{name} ").values()
-                own = [*tasks.values(), *(task for task in others if task.is_removed)]
-                for address in {address.text for task in own for address in self._catalog.outputs(task)}:
-                    producers.setdefault(address, set()).update(
-                        task.producer for task in own if task.producer
-                    )
-        return {address: sorted(of_route) for address, of_route in producers.items()}
-
-    def _records(self, prefix: str) -> dict[str, TaskRecord]:
-        saved = self._log.state.snapshot(TASKS + prefix)
-        return {key.removeprefix(TASKS): TASK_RECORD.decode(own.value) for key, own in saved.items()}
-
-    async def _awaits_upstream(self, sender: Identity, record: TaskRecord, command: ConsumerCommand) -> bool:
-        """Return whether a pipeline that writes an input of a task has yet to store recomputed results.
-
-        An operator's own command waits for a rewind that has not begun only if that was to correct the task.
-        """
-        if record.kind != "pipeline" and not command.is_downstream:
-            return False
-        topology = await self._topology(sender)
-        rewinding = (
-            consumer
-            for consumer, tasks in topology.tasks.items()
-            if consumer != (record.name, "" if record.token else record.node)
-            and (
-                any(map(self._is_recomputing, tasks))
-                or (
-                    command.follows_upstream
-                    # Only a task with failover can apply its command on another node.
-                    and (tasks[0].token or not self._is_retired(tasks[0]))
-                    and any(not other.is_forward for other in self._commands_of(topology, consumer))
-                )
-            )
-        )
-        inputs = [route for route in record.routes if route not in record.progress.ordered_inputs]
-        return topology.is_written_by(inputs, rewinding)
 
     async def _pending(self, sender: Identity, query: PendingQuery) -> PendingCommand:
         key = task_key(query.name, "" if query.failover else sender.name, query.task)
@@ -440,7 +290,7 @@ class ConsumerRecords:
         saved = self._log.state.values.get(TASKS + key)
         inputs = [] if saved is None else list(map(parse_address, TASK_RECORD.decode(saved.value).routes))
         command = msgspec.structs.replace(command, expired_ns=self._expired_ns(sender, inputs))
-        return PendingCommand(command, supersessions=self._supersessions.of(inputs), retired_runners=retired)
+        return PendingCommand(command, retired_runners=retired)
 
     async def _inherit(self, sender: Identity, query: InheritTask) -> InheritedTask:
         key = task_key(query.name, "" if query.failover else sender.name, query.task)
@@ -454,7 +304,7 @@ class ConsumerRecords:
             return InheritedTask()
         # Its results keep their producer, so only a rewind can tell them from those of the thief.
         command_id = f"stolen {known.node_id}"
-        if (pending := self._command(key)) is None or pending.is_forward or pending.time_ns:
+        if (pending := self._command(key)) is None or pending.time_ns or not reopens(pending):
             consumer = ConsumerName(query.name)
             if pending is not None and pending.id != command_id:
                 await self._cancel(sender, consumer)
@@ -492,7 +342,6 @@ class ConsumerRecords:
                 node=sender.name,
                 node_id=sender.tag.hex(),
                 producer=b"",
-                state_ids=(),
                 is_removed=True,
             )
             for key, task in tasks.items()
@@ -529,7 +378,7 @@ class ConsumerRecords:
                 with self._quotas.reserved((f"consumer/{key}", self._encoded(record))):
                     await self._log.put(TASKS + key, self._encoded(record))
                 if (command := next(filter(None, map(self._command, earlier)), None)) is not None:
-                    await self._log.put(COMMANDS + key, _COMMAND.encode(command))
+                    await self._put_command(key, command)
             places = task_key(name, sender.name, ""), task_key(name, "", "")
             await self._closed.move(*(reversed(places) if to_disk else places))
             for key, value in earlier.items():
@@ -650,20 +499,17 @@ class ConsumerRecords:
         """Return the tasks of a consumer by their keys, and audit the command."""
         records = await self._tasks_of(consumer)
         if not is_dry_run:
-            self._audit_command(sender, action, (consumer.name, consumer.node), _inputs_of(records))
+            short = next((Address.parse(route).short for route in _inputs_of(records)), "")
+            detail = f"{consumer.name} {consumer.node}".strip()
+            self._audit.record(sender.name, f"{action} consumer", short, True, detail)
         return records
 
-    def _audit_command(self, sender: Identity, action: str, consumer: ConsumerKey, routes: list[str]) -> None:
-        short = Address.parse(routes[0]).short if routes else ""
-        self._audit.record(sender.name, f"{action} consumer", short, True, " ".join(consumer).strip())
-
-    async def _submit(self, sender: Identity, query: SubmitCommand) -> Downstream:
+    async def _submit(self, sender: Identity, query: SubmitCommand) -> CommandEffects:
         records = await self._controlled(
             sender, query.consumer, command_name(query.action), is_dry_run=query.is_dry_run
         )
         readers = {key: record for key, record in records.items() if not record.is_removed}
         name = query.consumer.name
-        is_backward = query.action == "seek_backward"
         if query.action != "skip" and not query.is_dry_run:
             # The command applies to all that was stored before it.
             await self._count_until_now(
@@ -673,81 +519,21 @@ class ConsumerRecords:
             for key, record in readers.items():
                 require_support(record.kind, query)
                 waiting = self._command(key)
-                if waiting and waiting.id != query.id and not (waiting.is_downstream and is_backward):
+                if waiting and waiting.id != query.id:
                     raise WiringError(
                         f"the consumer {name} has not applied the command {command_name(waiting.action)} yet",
-                        fix="start it if it is stopped, and let any rewind upstream finish;"
-                        " or cancel that command with `meshfold consumer cancel`",
+                        fix="start it if it is stopped; or cancel that command with"
+                        " `meshfold consumer cancel`",
                         item=name,
                     )
-            downstream = Downstream()
-            corrections: dict[str, ConsumerCommand] = {}
-            if is_backward and any(record.kind == "pipeline" for record in readers.values()):
-                await self._supersessions.require_room(
-                    [(task.node, route) for task in readers.values() for route in self._current_outputs(task)]
-                )
-                downstream, corrections = await self._plan_downstream(sender, query)
             # Nothing is awaited, so all partitions get the same end of the inputs.
-            commands = {key: self._resolved(query, key, record) for key, record in readers.items()}
-            # In this order, none is released before the command upstream exists.
-            for key, command in () if query.is_dry_run else (commands | corrections).items():
-                await self._log.put(COMMANDS + key, _COMMAND.encode(command))
-        return downstream
+            commands = {key: self._resolved(query, record) for key, record in readers.items()}
+            for key, command in () if query.is_dry_run else commands.items():
+                await self._put_command(key, command)
+        ordered = {own for task in readers.values() for own in task.progress.ordered_inputs}
+        return CommandEffects(any(self._stored.predates_loss(parse_address(route)) for route in ordered))
 
-    async def _plan_downstream(
-        self, sender: Identity, query: SubmitCommand
-    ) -> tuple[Downstream, dict[str, ConsumerCommand]]:
-        """Return the consumers that a rewind reaches, and the commands of the tasks that it corrects."""
-        topology = await self._topology(sender)
-
-        def expired_ns(routes: Sequence[str]) -> int:
-            return max((self._stored.expired_ns(parse_address(route)) for route in routes), default=0)
-
-        def limitation_of(consumer: ConsumerKey) -> Limitation | None:
-            name, node = consumer
-            routes = topology.tasks[consumer][0].routes
-            try:
-                require_consumer_control(self._book, sender, name, routes, "rewind", failover=not node)
-            except GrantDenied:
-                return "permission"
-            if expired_ns(topology.tasks[consumer][0].progress.ordered_inputs):
-                return "expired_table"
-            pending = self._commands_of(topology, consumer)
-            return None if all(command.is_downstream for command in pending) else "pending"
-
-        root = query.consumer.name, query.consumer.node
-        reached = topology.downstream(root, limitation_of)
-        corrected = [consumer for consumer, limitation in reached.items() if limitation is None]
-        now_ms = time.time_ns() // 10**6
-        command = ConsumerCommand(
-            query.id, "seek_backward", at_ms=now_ms, is_downstream=True, follows_upstream=True
-        )
-        commands = {task_key(*key, task.task): command for key in corrected for task in topology.tasks[key]}
-        for consumer in () if query.is_dry_run else corrected:
-            self._audit_command(sender, "rewind", consumer, topology.tasks[consumer][0].routes)
-        since_ns = query.time_ns or 0
-        shown = [
-            DownstreamConsumer(
-                *consumer, task.kind, limitation, ns if (ns := expired_ns(task.routes)) > since_ns else 0
-            )
-            for consumer, limitation in reached.items()
-            if self._may_list(sender, task := topology.tasks[consumer][0])
-        ][:DOWNSTREAM_SHOWN_MAX]
-        outputs = {address.text for consumer in (root, *corrected) for address in topology.outputs(consumer)}
-        sites = [
-            site
-            for site, patterns in self._catalog.sent_patterns().items()
-            if any(selects(patterns, address) for address in outputs)
-        ]
-        rewound = (task for consumer in (root, *corrected) for task in topology.tasks.get(consumer, ()))
-        ordered_inputs = {
-            route for task in rewound for route in task.routes if route in task.progress.ordered_inputs
-        }
-        is_reordered = any(self._stored.predates_loss(parse_address(route)) for route in ordered_inputs)
-        omitted = len(reached) - len(shown)
-        return Downstream(shown, omitted, sites[:DOWNSTREAM_SHOWN_MAX], is_reordered), commands
-
-    def _resolved(self, query: SubmitCommand, key: str, record: TaskRecord) -> ConsumerCommand:
+    def _resolved(self, query: SubmitCommand, record: TaskRecord) -> ConsumerCommand:
         whole = self._states([InputCount(route) for route in record.routes])
         end_ns = max((state.newest.time_ns + 1 for _, state in whole), default=0)
         now_ms = time.time_ns() // 10**6
@@ -755,9 +541,9 @@ class ConsumerRecords:
             # The voters may not have counted the newest entries yet, and never count those of a local route.
             end_ns = max(end_ns, time.time_ns())
         stored = [stored_count(passed, state) for passed, state in self._states(record.progress.inputs)]
-        command = ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms, query.time_ns)
-        replaced = self._command(key)
-        return msgspec.structs.replace(command, follows_upstream=bool(replaced and replaced.follows_upstream))
+        return ConsumerCommand(
+            query.id, query.action, end_ns, query.event, stored, now_ms, query.time_ns, limits=query.limits
+        )
 
     async def _close(self, sender: Identity, query: ClosePeriod) -> ClosedPeriod:
         records = await self._controlled(sender, query.consumer, "close")

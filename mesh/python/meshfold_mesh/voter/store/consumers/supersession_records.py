@@ -1,13 +1,11 @@
-"""The results that rewinds have superseded.
+"""The results that the rewinds of release 0.5 and earlier have superseded, here or at a linked site.
 
 Each account that has rewound a writer of a route has a record under `durable/superseded/ADDRESS/ACCOUNT`, and
-pays for it. See `RecordQuotas`. A mirror also has the empty record `durable/recomputing/ADDRESS` while it
-lacks results of a rewind at its site.
+pays for it. See `RecordQuotas`.
 """
 
 import time
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -24,9 +22,6 @@ from meshfold_mesh.voter.store.catalog.store_catalog import PREFIX
 __all__ = ("SupersessionRecords",)
 
 _RECORDS: Final = f"{PREFIX}superseded/"
-_RECOMPUTING: Final = f"{PREFIX}recomputing/"
-#: What a rewind adds for one task and one output: an entry for the old state, and one for the new.
-REWIND_BYTES: Final = 80
 #: An entry is kept for this long beyond the retention of its route, for the results in an offline outbox.
 OUTBOX_NS: Final = 9 * 86_400 * 10**9
 
@@ -38,10 +33,6 @@ class _Entry(msgspec.Struct, array_like=True, frozen=True):
 
 
 _RECORD: Final = Codec("control.supersessions", dict[bytes, _Entry])
-
-
-def _key(address: str, node: str) -> str:
-    return f"{_RECORDS}{address}/{account_for(address, node)}"
 
 
 def _address_of(key: str) -> str:
@@ -83,31 +74,18 @@ class SupersessionRecords:
                 states[name] = entry.supersession.merged(states.get(name, entry.supersession))
         return states
 
-    def recomputing_mirrors(self) -> list[str]:
-        """Return the addresses of the mirrors that lack results of a rewind."""
-        return [key.removeprefix(_RECOMPUTING) for key in self._log.state.snapshot(_RECOMPUTING)]
+    async def add(self, address: str, states: Mapping[bytes, Supersession]) -> None:
+        """Merge records into those of a mirror. Calls must not overlap.
 
-    async def mark_mirror(self, address: str, *, is_recomputing: bool) -> bool:
-        """Record whether a mirror lacks results of a rewind. Return whether that has changed."""
-        key = _RECOMPUTING + address
-        if is_recomputing == (key in self._log.state.values):
-            return False
-        await (self._log.put(key, b"") if is_recomputing else self._log.delete(key))
-        return True
-
-    async def add(self, address: str, node: str, states: Mapping[bytes, Supersession]) -> bool:
-        """Merge records into those of a route, and return whether they have changed. Calls must not overlap.
-
-        :param node: the node that reports them. It pays for them, or its site does if the route is a mirror
-        :raises TooLarge: if that account would exceed its quota
+        :raises TooLarge: if its site would exceed its quota
         """
         try:
-            return await self._add(address, node, states)
+            await self._add(address, states)
         except TooLarge:
             await self._remove_expired()
-            return await self._add(address, node, states)
+            await self._add(address, states)
 
-    async def _add(self, address: str, node: str, states: Mapping[bytes, Supersession]) -> bool:
+    async def _add(self, address: str, states: Mapping[bytes, Supersession]) -> None:
         known = self.of_address(address)
         changed = {
             name: _Entry(merged, int(time.time()))
@@ -115,11 +93,10 @@ class SupersessionRecords:
             if (merged := new.merged(old := known.get(name, Supersession()))) != old
         }
         if changed:
-            key = _key(address, node)
+            key = f"{_RECORDS}{address}/{account_for(address, '')}"
             value = _RECORD.encode(self._entries(key) | changed)
             with self._quotas.reserved((key.removeprefix(PREFIX), value)):
                 await self._log.put(key, value)
-        return bool(changed)
 
     async def _remove_expired(self) -> None:
         for key in self._log.state.snapshot(_RECORDS):
@@ -130,16 +107,3 @@ class SupersessionRecords:
                 await self._log.delete(key)
             elif len(kept) < len(entries):
                 await self._log.put(key, _RECORD.encode(kept))
-
-    async def require_room(self, outputs: Collection[tuple[str, Address]]) -> None:
-        """Remove the entries whose results have expired, and check that a rewind can be recorded.
-
-        :param outputs: the node and the address for each output of each task
-        :raises TooLarge: if one of the nodes has no room for it
-        """
-        await self._remove_expired()
-        needed_bytes = Counter[str]()
-        for node, address in outputs:
-            needed_bytes[account_for(address.text, node)] += len(_key(address.text, node)) + REWIND_BYTES
-        for account, size_bytes in needed_bytes.items():
-            self._quotas.require_rewind(account, size_bytes)

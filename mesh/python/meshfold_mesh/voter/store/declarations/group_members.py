@@ -46,6 +46,8 @@ from meshfold_mesh.voter.state.rules_log import RULES_KEY
 from meshfold_mesh.voter.store.catalog.record_quotas import RecordQuotas
 from meshfold_mesh.voter.store.catalog.store_catalog import (
     GROUPS_RECORD,
+    PREFIX,
+    TASK_RECORD,
     GroupMembership,
     GroupsRecord,
     StoreCatalog,
@@ -165,6 +167,10 @@ class GroupMembers:
             if permission.verb == "corrects"
         ):
             groups.add(CORRECTORS)
+        for key in self._catalog.rewound_tasks:
+            task = TASK_RECORD.decode(self._log.state.values[f"{PREFIX}consumer/{key}"].value)
+            if task.node == node and address in self._catalog.outputs(task):
+                groups.update(map(successors_of, self._catalog.former_producers(key)))
         return groups
 
     def _api_group(self, node: str, address: Address) -> bytes:

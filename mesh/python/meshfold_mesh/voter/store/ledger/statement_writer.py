@@ -8,7 +8,6 @@ because its signer may have been removed; and daily, because the other site may 
 
 import asyncio
 import hashlib
-from collections.abc import Callable
 from typing import Final
 
 from meshfold_mesh.durable.entry import STATEMENT_SEQ
@@ -16,7 +15,6 @@ from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.route_statements import ROUTE_STATEMENT, RouteStatement
 from meshfold_mesh.protocol.site_names import is_mirror
-from meshfold_mesh.protocol.supersessions import Recomputing
 from meshfold_mesh.voter.store.catalog.expired_writers import ExpiredWriters
 from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.catalog.usage import StoredStatement
@@ -35,8 +33,6 @@ class StatementWriter:
     """Writes for the ledgers of one voter. Call its methods while the ledger is locked.
 
     They raise the errors of `VoterEntries.store`.
-
-    :param recomputing: see `ConsumerRecords.recomputing`
     """
 
     def __init__(
@@ -46,14 +42,12 @@ class StatementWriter:
         supersessions: SupersessionRecords,
         writers: ExpiredWriters,
         entries: VoterEntries,
-        recomputing: Callable[[], Recomputing],
     ) -> None:
         self._me = me
         self._catalog = catalog
         self._supersessions = supersessions
         self._writers = writers
         self._entries = entries
-        self._recomputing = recomputing
         #: the ledger whose routes were last checked, and when
         self._checked: object = None
         self._checked_ms = 0
@@ -76,10 +70,6 @@ class StatementWriter:
         self._checked = current
         self._checked_ms = now_ms
 
-    async def store_now(self, ledger: Ledger, address: str) -> None:
-        """Store the statement of a route if it has changed."""
-        await self._store(ledger, address, is_sent=address in self._sent())
-
     def _sent(self) -> set[str]:
         patterns = {pattern for of_site in self._catalog.sent_patterns().values() for pattern in of_site}
         matching = self._catalog.index.matching
@@ -95,10 +85,9 @@ class StatementWriter:
         statement = RouteStatement(
             self._supersessions.of_address(address),
             self._writers.last_events(address, usage, now_ms * 10**6) if is_sent and has_history else [],
-            is_recomputing=is_sent and address in self._recomputing(),
         )
         last = usage.statement
-        is_empty = not (statement.supersessions or statement.writers or statement.is_recomputing)
+        is_empty = not (statement.supersessions or statement.writers)
         if is_empty and last is None:
             return False
         content = ROUTE_STATEMENT.encode(statement)

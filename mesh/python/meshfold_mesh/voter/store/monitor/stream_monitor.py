@@ -184,13 +184,6 @@ class StreamMonitor:
             self._opened.set()
             yield ledger
 
-    async def store_statement(self, address: str) -> None:
-        """Store the statement of a route if it has changed. After an error, a later round does that."""
-        with contextlib.suppress(MeshfoldError):
-            async with self._lock:
-                if (ledger := self.current) is not None:
-                    await self._statements.store_now(ledger, address)
-
     async def remove_route(self, address: str) -> None:
         """Remove the messages of a route, and then its records. Raises the same errors as `checked`."""
         await self.count_until_now()

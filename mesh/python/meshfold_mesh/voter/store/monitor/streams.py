@@ -4,7 +4,6 @@ The stream of a route follows from the rules alone. `StreamChanges` keeps that c
 """
 
 import asyncio
-from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -21,7 +20,6 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import Quota
 from meshfold_mesh.protocol.store_summary import StoreSummary, StreamSummary
 from meshfold_mesh.protocol.streams import DEFAULT_STREAM
-from meshfold_mesh.protocol.supersessions import Recomputing
 from meshfold_mesh.voter.store.catalog.expired_writers import ExpiredWriters
 from meshfold_mesh.voter.store.catalog.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.catalog.store_catalog import StoreCatalog
@@ -66,7 +64,6 @@ class StoreStreams:
         revocations: RevocationTimes,
         supersessions: SupersessionRecords,
         writers: ExpiredWriters,
-        recomputing: Callable[[], Recomputing],
     ) -> None:
         self._me = me
         self._trust = trust
@@ -77,7 +74,6 @@ class StoreStreams:
         self._revocations = revocations
         self._supersessions = supersessions
         self._writers = writers
-        self._recomputing = recomputing
         self._jetstream = JetStream(me, connection)
         self._streams: dict[str, ManagedStream] = {}
         self._tasks: dict[str, list[asyncio.Task[None]]] = {}
@@ -129,9 +125,7 @@ class StoreStreams:
             quotas=self.quotas,
             revocations=self._revocations,
             retirements=RetirementWriter(me, self._trust, catalog, entries, self._revocations),
-            statements=StatementWriter(
-                me, catalog, self._supersessions, self._writers, entries, self._recomputing
-            ),
+            statements=StatementWriter(me, catalog, self._supersessions, self._writers, entries),
         )
         scrubber = Scrubber(me, self._connection, self._diagnostics.problems, monitor, stream)
         return ManagedStream(stream, monitor, scrubber)
