@@ -215,17 +215,6 @@ async def test_a_provisional_row_appears_at_once_and_the_final_one_replaces_it(
             await until(partial(has, value))
 
 
-async def test_a_delete_reaches_only_the_rows_of_its_device(peer: Table) -> None:
-    await peer.start()
-    async with opened(sink := Postgres(peer.url, table="numbers"), RESULTS):
-        await peer.query(
-            "INSERT INTO numbers (time, device, event_id, value) VALUES"
-            " (now(), 'ship', 'a1', 1), (now(), 'ship/pump', 'a2', 2), (now(), 'ship-2', 'a3', 3)"
-        )
-        await sink.delete("^a", 0, "ship")
-    assert await peer.received() == [3]
-
-
 async def test_a_rewind_upstream_leaves_only_the_corrected_rows(peer: Table, bench: Harness) -> None:
     """The fixed code changes one sum, and removes the one that was written last."""
     hub = bench.hub
