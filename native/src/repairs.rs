@@ -215,7 +215,7 @@ pub(crate) fn withhold_times(
         return Ok(meta.to_vec());
     };
     let edited = batch::edit_meta(meta, |it| {
-        announcer.withhold(it, held_back.contains(&it.seq))
+        announcer.withhold(it, held_back.contains(&it.seq));
     });
     edited.map_err(|_| invalid(output.py()))
 }
