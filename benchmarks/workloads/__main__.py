@@ -29,6 +29,7 @@ from benchmarks.workloads import (
     plant,
     reading,
     readme,
+    short_jobs,
     slow_sensor,
     startup,
 )
@@ -53,6 +54,8 @@ WORKLOADS: Final[dict[str, _Workload]] = {
     "mqtt": gateways.measure_mqtt,
     "calls": calls.measure,
     "http-api": http_api.measure,
+    "http-page": http_api.measure_pages,
+    "queue": short_jobs.measure,
     "startup": startup.measure,
     "large-state": large_state.measure,
     "large-state-turns": large_state.measure_turns,

@@ -157,6 +157,7 @@ class Bench(contextlib.ExitStack):
         self._pids: dict[str, int] = {}
         self._mesh: LocalMesh | None = None
         self._port = 0
+        self._other_ports: list[int] = []
 
     def role(self, name: str, kind: type) -> Role:
         """Start a process with an object of a class."""
@@ -239,6 +240,10 @@ class Bench(contextlib.ExitStack):
         self._pids["broker"] = server.pid
         return f"nats://127.0.0.1:{port}"
 
+    def count_traffic(self, port: int) -> None:
+        """Include the connections to a second broker in `Usage.client_bytes`."""
+        self._other_ports.append(port)
+
     @contextlib.contextmanager
     def measuring(self, label: str) -> Generator[Usage]:
         """Measure a block. The result is complete when the block has ended."""
@@ -269,7 +274,7 @@ class Bench(contextlib.ExitStack):
         if sys.platform != "linux":
             raise OSError("this needs Linux")
         usage = Usage(time.monotonic())
-        by_pid = _client_bytes(self._port)
+        by_pid = sum(map(_client_bytes, self._other_ports), _client_bytes(self._port))
         for name, pid in self._pids.items():
             usage.client_bytes[name] = by_pid[pid]
             counters = psutil.Process(pid).io_counters()

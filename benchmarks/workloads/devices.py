@@ -162,13 +162,21 @@ def measure_device(*, quick: bool) -> list[Comparison]:
 
 
 def measure_producer(*, quick: bool) -> list[Comparison]:
-    """Measure 1,000 events a second, beside Kafka's producer if that is installed."""
+    """Measure 1,000 events a second, and 10 at the low reporting rate. The peer is Kafka's producer."""
+    rows: list[Comparison] = []
     with Bench() as bench:
         senders = [_device(bench, "device")]
         if importlib.util.find_spec("confluent_kafka"):
             senders.append(bench.role("kafka", Kafka))
-            senders[-1].call("connect", bench.role("mock broker", Kafka).call("serve"))
-        usage = _run(bench, "producer", senders, 1000, *((0, 1) if quick else (3, 10)))
-    us = {name: 1e3 * used_s / usage.seconds for name, used_s in usage.processor_s.items()}
-    case = "one producer at 1,000/s: CPU"
-    return [Comparison(case, "µs/event", us["device"], "Kafka's producer", us.get("kafka", 0.0))]
+            address = bench.role("mock broker", Kafka).call("serve")
+            bench.count_traffic(int(address.rpartition(":")[2]))
+            senders[-1].call("connect", address)
+        for hertz, warm_s in ((1000, 3), (10, 60)):
+            seconds = 1 if quick else 10
+            usage = _run(bench, f"producer-{hertz}", senders, hertz, 0 if quick else warm_s, seconds)
+            us = {name: 1e6 * used_s for name, used_s in usage.processor_s.items()}
+            for what, unit, used in (("CPU", "µs/event", us), ("network", "B/event", usage.client_bytes)):
+                ours, theirs = (used.get(name, 0) / (hertz * seconds) for name in ("device", "kafka"))
+                case = f"one producer at {hertz:,}/s: {what}"
+                rows.append(Comparison(case, unit, ours, "Kafka's producer", theirs))
+    return rows

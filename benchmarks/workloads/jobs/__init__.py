@@ -53,6 +53,12 @@ def _started(bench: Bench, case: Case, start: _Start) -> tuple[Role, Role]:
     return start(bench, case, (time.time_ns() // 10**6 // WINDOW_MS - 360) * WINDOW_MS)
 
 
+def _check(checker: Role, events: int) -> None:
+    count, total = checker.call("reach", events)
+    if count != events or not math.isclose(total, sum(map(celsius, range(events)))):
+        raise AssertionError(f"the results are wrong: they cover {count} of {events} readings")
+
+
 def cost_of(case: Case, start: _Start = with_meshfold.start) -> Cost:
     """Run a job in one of the systems."""
     # One more event of each machine closes the last window.
@@ -61,21 +67,13 @@ def cost_of(case: Case, start: _Start = with_meshfold.start) -> Cost:
     end = warm + case.windows * case.window_events
     with Bench() as bench:
         producer, checker = _started(bench, case, start)
-
-        def check(events: int) -> None:
-            count, total = checker.call("reach", events)
-            if count != events or not math.isclose(total, sum(map(celsius, range(events)))):
-                raise AssertionError(
-                    f"the results of {case} are wrong: they cover {count} of {events} readings"
-                )
-
         producer.call("prepare", 0, warm + closing)
         producer.call("send", case.rate)
-        check(warm)
+        _check(checker, warm)
         producer.call("prepare", warm + closing, end + closing)
         with bench.measuring(f"{case.job} at {case.rate}") as usage:
             producer.call("send", case.rate)
-            check(end)
+            _check(checker, end)
     events = end - warm
     us = {name: seconds / events * 1e6 for name, seconds in usage.processor_s.items() if name != "checker"}
     workers = [name for name in us if name.startswith("worker")]
@@ -164,13 +162,32 @@ def _catch_up(case: Case, start: _Start) -> tuple[float, float]:
     return worker_us, voter.processor_s["hub"] / step * 1e6
 
 
+def _new_pipeline_us(case: Case) -> float:
+    """Return the µs for each event of a worker whose new pipeline finds each in an entry of its own."""
+    events = case.windows * case.window_events
+    with Bench() as bench:
+        producer, checker = _started(bench, replace(case, workers=0), with_meshfold.start)
+        producer.call("prepare", 0, events + case.machines)
+        producer.call("send_singly")
+        worker = bench.member("worker-0", with_meshfold.Worker)
+        with bench.measuring("a new pipeline") as usage:
+            worker.call("open", case)
+            _check(checker, events)
+    return usage.processor_s["worker-0"] / events * 1e6
+
+
 def measure_saturation(*, quick: bool) -> list[Comparison]:
-    """Measure the worker and the voter while each catches up with ten seconds of that fleet."""
+    """Measure the worker and the voter while each catches up with ten seconds of that fleet.
+
+    A new pipeline reads the same records from one route. Quix Streams reads them as it does any backlog.
+    """
     case = _fleet(quick=quick)
     worker_us, voter_us = _catch_up(case, with_meshfold.start)
     their_us = _catch_up(case, with_quix.start)[0] if with_quix.is_installed() else 0.0
+    new_us = _new_pipeline_us(replace(case, is_fleet=False, windows=1 if quick else 10))
     return [
         Comparison("200 devices: the worker at saturation", "µs", worker_us, PEER, their_us),
+        Comparison("a new pipeline over single entries", "µs", new_us, PEER, their_us),
         Comparison("200 devices: the voter at saturation", "µs", voter_us),
     ]
 

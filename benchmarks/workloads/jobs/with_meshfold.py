@@ -15,7 +15,7 @@ from meshfold.core import struct
 from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.route_lookup.declarations import ask_voters
 
-__all__ = ("start",)
+__all__ = ("Worker", "start")
 
 #: A producer waits for its oldest publish when it has this many in progress.
 PENDING_MAX: Final = 2000
@@ -74,12 +74,19 @@ class _Producer(Member, Producer):
         while len(self._pending) > PENDING_MAX:
             await self._pending.popleft()
 
+    async def send_singly(self) -> None:
+        """Store each record in an entry of its own."""
+        for reading, key, time_ms in zip(self.records, self.keys, self.times_ms, strict=True):
+            await self.node.publish(self._route, reading, key=key, time=time_ms * 10**6, until="broker")
+
     async def flush(self) -> None:
         while self._pending:
             await self._pending.popleft()
 
 
-class _Worker(Member):
+class Worker(Member):
+    """Runs the job."""
+
     def open(self, case: Case) -> None:
         readings = _readings(case)
         options: dict[str, Any] = {"partitions": case.partitions} if case.partitions else {"failover": True}
@@ -121,7 +128,7 @@ def start(bench: Bench, case: Case, start_ms: int) -> tuple[Role, Role]:
     assert context is not None
     producer = bench.member("plant", _Producer)
     producer.call("open", case, start_ms, context.path)
-    workers = [bench.member(f"worker-{number}", _Worker) for number in range(case.workers)]
+    workers = [bench.member(f"worker-{number}", Worker) for number in range(case.workers)]
     for worker in workers:
         worker.call("open", case)
     checker = bench.member("checker", _Checker)
