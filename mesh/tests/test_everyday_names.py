@@ -52,7 +52,8 @@ def test_only_what_is_used_is_loaded() -> None:
     assert not [name for name in loaded_by("mf.Graph()") if name.startswith(("meshfold_mesh", "nats"))]
 
 
-def test_a_plain_node_loads_neither_raft_nor_the_services_of_a_voter_nor_commands() -> None:
+def test_a_plain_node_loads_neither_raft_nor_the_services_of_a_voter_nor_commands_nor_consumers() -> None:
     program = "import sys; from meshfold import Node; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"meshfold_consensus.raft_log", "meshfold_mesh.voter.control", "meshfold_ops"} & set(loaded)
+    assert not {"meshfold_mesh.consumers.runner", "meshfold_mesh.durable.durable_log"} & set(loaded)

@@ -6,7 +6,7 @@ gateway files of the rules, so nothing that a device sends or declares can chang
 
 import asyncio
 import math
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_core.errors import MeshfoldError, SchemaMismatch, WiringError
 from meshfold_core.model.route import Route
@@ -17,9 +17,12 @@ from meshfold_core.schema.descriptor import parse_description, read_descriptor
 from meshfold_core.schema.json_codec import validated_json
 from meshfold_mesh.base.converters import omitted_fields
 from meshfold_mesh.connectors.schema_notation import schema_from
-from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.protocol.declarations import DECLARATION_FIND, FindDeclaration, FoundDeclaration
+
+if TYPE_CHECKING:
+    # Every node imports this module, and most of the consumers would follow.
+    from meshfold_mesh.consumers.runner import RunContext
 
 __all__ = ("DEFAULT_RETENTION", "FollowedSchema", "SchemalessRoute", "reads_all_of")
 
