@@ -6,6 +6,7 @@ from typing import Final, cast
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.ports.transport import Message, Subscribed
+from meshfold_mesh.durable.client.collector import Collector
 from meshfold_mesh.durable.client.puller import Puller
 from meshfold_mesh.durable.client.stream_message import StreamMessage, delivery_of
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
@@ -56,6 +57,7 @@ class ConsumerBuffer:
         self.needs_successor = False
         self.successor: ConsumerBuffer | None = None
         self.subscription: Subscribed | None = None
+        self.collector: Collector | None = None
         #: None for a push consumer
         self.puller: Puller | None = None
         #: the shortest time from storing to arrival, including the offset of the server's clock;
@@ -92,7 +94,7 @@ class ConsumerBuffer:
         if delivery := delivery_of(message):
             seq, number, time_ns, left = delivery
             self._is_before_end = seq < self.following.end_seq
-            left = max(left, int(self._is_before_end))
+            left = left or int(self._is_before_end)
             if self.last_seq is not None:
                 left = max(0, min(left, self.last_seq - seq))
             self.broken |= number != self.delivered + 1
@@ -109,20 +111,12 @@ class ConsumerBuffer:
     def _add(self, message: Message, stream_offset: StreamOffset, left: int, now_s: float) -> None:
         self.delivered += 1
         self.last = stream_offset
-        self.size_bytes += len(message.data) + len(message.subject)
-        self.queue.append(
-            StreamMessage(
-                stream_offset.seq,
-                stream_offset.time_ns,
-                message.subject,
-                message.data,
-                message.headers,
-                left,
-                message.headers_bytes,
-            )
-        )
+        subject, data, reply, headers, headers_bytes = message
+        self.size_bytes += len(data) + len(subject)
+        fields = stream_offset.seq, stream_offset.time_ns, subject, data, headers, left, headers_bytes
+        self.queue.append(tuple.__new__(StreamMessage, fields))
         if self._windowed and not self.delivered % WINDOW_STEP:
-            self.queue.append(message.reply)
+            self.queue.append(reply)
         if self.transit_s is not None:
             transit_s = now_s - stream_offset.time_ns / 1e9
             self.transit_s = min(self.transit_s, transit_s)
@@ -146,6 +140,8 @@ class ConsumerBuffer:
 
     async def close(self) -> None:
         """Stop the delivery of this consumer. What has arrived stays."""
+        if self.collector is not None:
+            self.collector.discard()
         if self.subscription is not None:
             await self.subscription.close()
         if self.puller is not None:

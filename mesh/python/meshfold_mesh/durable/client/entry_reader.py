@@ -24,7 +24,8 @@ from typing import Any, Final, NamedTuple, cast
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.problems import Problems
-from meshfold_core.ports.transport import Message
+from meshfold_core.ports.transport import Message, MessageHandler
+from meshfold_mesh.durable.client.collector import Collector
 from meshfold_mesh.durable.client.consumer_buffer import ConsumerBuffer, MergedBuffer
 from meshfold_mesh.durable.client.jetstream import JetStream
 from meshfold_mesh.durable.client.puller import Downlink, Puller
@@ -56,11 +57,6 @@ RETRY_S_MAX: Final = 0.8
 ELECTION_S: Final = 12.0
 #: Milliseconds after a message was stored in which its writer may still be sending a backlog.
 RECENT_MS: Final = 2000
-#: While the messages of so many subjects arrive within `FLEET_S`, a reader collects them for `COLLECT_S`.
-#: Waking up for each one costs more than processing it.
-FLEET_SUBJECTS: Final = 16
-FLEET_S: Final = 1.0
-COLLECT_S: Final = 0.1
 #: Seconds without a message or a heartbeat after which the reader's lag is unknown.
 UNHEARD_S: Final = 2.5
 #: Seconds after which a temporary consumer is replaced. See `FollowResponse.is_temporary`.
@@ -111,10 +107,6 @@ class EntryReader:
         self._consumer: ConsumerBuffer | None = None
         self._arrived = asyncio.Event()
         self._silent = 0
-        #: the subjects of the messages that were taken since a time
-        self._subjects: set[str] = set()
-        self._subjects_since = self._loop.time()
-        self._collects_until = 0.0
         self._renew_at = 0.0
         #: The response to a ping that was sent during the current silence.
         self._pong: asyncio.Future[bool] | None = None
@@ -191,8 +183,6 @@ class EntryReader:
         self._last = last = messages[-1]
         self._after = last.stream_offset
         self.caught_up = not last.left
-        if len(self._subjects) < FLEET_SUBJECTS:
-            self._subjects.update([message.subject for message in messages])
         consumer.record_taken(messages)
         return messages
 
@@ -312,9 +302,11 @@ class EntryReader:
             )
         elif self._downlink is not None:
             consumer.transit_s = math.inf
-        consumer.subscription = await self._connection.transport.subscribe(
-            subject, partial(self._on_message, consumer)
-        )
+        receive: MessageHandler = partial(self._on_message, consumer)
+        if consumer.puller is None and not self._windowed:
+            consumer.collector = Collector(receive, lambda: self.caught_up)
+            receive = consumer.collector.add
+        consumer.subscription = await self._connection.transport.subscribe(subject, receive)
         if consumer.puller is not None:
             consumer.puller.resume()
 
@@ -384,23 +376,6 @@ class EntryReader:
             await self._connection.transport.publish(item, b"")
         return None
 
-    async def collect(self, otherwise_s: float = 0.0) -> None:
-        """Let messages accumulate while many producers are active.
-
-        A single producer is not delayed, because its next message may depend on the last one.
-        """
-        now = self._loop.time()
-        if len(self._subjects) >= FLEET_SUBJECTS or now - self._subjects_since >= FLEET_S:
-            if len(self._subjects) >= FLEET_SUBJECTS:
-                self._collects_until = now + FLEET_S
-            self._subjects.clear()
-            self._subjects_since = now
-        if now < self._collects_until and self.caught_up:
-            # All readers of a node wake up together.
-            await asyncio.sleep(COLLECT_S - now % COLLECT_S)
-        elif otherwise_s:
-            await asyncio.sleep(otherwise_s)
-
     async def _wait(self, consumer: ConsumerBuffer) -> None:
         if consumer.successor is not None:
             self._use(consumer.successor)
@@ -416,8 +391,6 @@ class EntryReader:
             consumer.finish()
             return
         self._arrived.clear()
-        if consumer.puller is None:
-            await self.collect()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HEARTBEAT_S):
                 await self._arrived.wait()

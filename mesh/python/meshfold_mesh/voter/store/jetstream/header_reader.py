@@ -81,7 +81,7 @@ class HeaderReader:
     async def _next_pushed(self, count_max: int) -> list[StreamMessage]:
         pushed = self._pushed
         if self._had_messages and self.is_at_end:
-            await pushed.collect(COLLECT_S)
+            await asyncio.sleep(COLLECT_S)
         first = await pushed.poll()
         messages = [] if first is None else [first, *pushed.take_upcoming(count_max - 1)]
         self.is_at_end = pushed.caught_up and not pushed.has_more
