@@ -88,9 +88,13 @@ def to_seconds(duration: Duration, name: str) -> float:
     """
     if type(duration) is float:
         return duration
-    if not isinstance(duration, str | bool) and isinstance(duration, Real):
+    if isinstance(duration, str):
+        ns = text_ns(duration)
+    elif isinstance(duration, Real) and not isinstance(duration, bool):
         return float(duration)
-    if (ns := _exact_ns(duration)) is None:
+    else:
+        ns = _exact_ns(duration)
+    if ns is None:
         raise _refusal(duration, name, 'use a string such as "5s", a timedelta, or a number of seconds')
     return ns / 1e9
 

@@ -12,7 +12,6 @@ from meshfold_core.durations import instant_ns
 from meshfold_core.errors import DecodeError, EncodeError
 from meshfold_core.history.gap import time_text
 from meshfold_core.model.event import Event
-from meshfold_core.model.results import bounds_of
 from meshfold_core.schema import Schema
 
 __all__ = ("event_message", "from_json", "json_schema", "or_none", "or_unset", "time_ns", "to_json")
@@ -92,11 +91,12 @@ def event_message(event: Event[Any]) -> messages.Event:
         list(event.taints),
         event.traceparent,
         event.provisional,
-        or_unset(event.key),
-        or_unset(event.device),
-        UNSET if event.result_id is None else str(event.result_id),
+        UNSET if (key := event.key) is None else key,
+        UNSET if (device := event.device) is None else device,
+        UNSET if (result_id := event.result_id) is None else str(result_id),
         event.labels or UNSET,
-        replaces=or_unset(event.replaces),
-        withdrawn=event.withdrawn or UNSET,
-        **{name: time_text(time_ns) for name, time_ns in bounds_of(event).items()},
+        UNSET if (start_ns := event.window_start) is None else time_text(start_ns),
+        UNSET if (end_ns := event.window_end) is None else time_text(end_ns),
+        event.replaces or UNSET,
+        event.withdrawn or UNSET,
     )

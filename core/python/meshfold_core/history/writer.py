@@ -8,6 +8,8 @@ import os
 import tempfile
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
+from itertools import filterfalse
+from operator import attrgetter
 from pathlib import Path
 from typing import IO, Any, Protocol, Self
 
@@ -136,9 +138,8 @@ class HistoryWriter:
         if events:
             with self._writing():
                 self._begin(events).write(events)
-            self._without_payload += sum(
-                event.payload_reference is not None and not event.payload_size for event in events
-            )
+            empty = filterfalse(attrgetter("payload_size"), events)
+            self._without_payload += sum(event.payload_reference is not None for event in empty)
 
     def finish(self, gaps: Sequence[Gap]) -> None:
         """Complete the file and rename it into place, replacing any existing file."""

@@ -289,7 +289,7 @@ class Route[T](RouteBase):
         return isinstance(other, Route) and other.addr == self.addr and other.schema.id == self.schema.id
 
     def __hash__(self) -> int:
-        return hash((self.addr.text, self.schema.id))
+        return hash(self.addr.text)
 
     def __repr__(self) -> str:
         return f"<Route {self.text} of {self.schema.name}>"

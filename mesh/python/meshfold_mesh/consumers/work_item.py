@@ -9,7 +9,7 @@ from meshfold_core.model.event import Event
 __all__ = ("WorkItem",)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WorkItem:
     """The next unit of work for a task: process events, turn them into dead letters, or call `action`."""
 

@@ -346,8 +346,9 @@ class EntryHeader(NamedTuple):
             incarnation, seq = _EVENT.unpack_from(section, event_at) if size & _WITH_EVENT else (b"", 0)
             earlier = _EARLIER.unpack_from(section, earlier_at)[0] if size & _WITH_EARLIER else 0
             (time_ns,) = _TIME.unpack_from(section, end - _TIME.size)
-            position = ProducerPosition(time_ns, incarnation, seq, earlier, bool(size & _UNCHECKED))
-        return cls(token, producer_id, description, position, offsets), section[end:]
+            fields = time_ns, incarnation, seq, earlier, size & _UNCHECKED != 0
+            position = tuple.__new__(ProducerPosition, fields)
+        return tuple.__new__(cls, (token, producer_id, description, position, offsets)), section[end:]
 
     def ids(self, header: Header) -> tuple[bytes, bytes]:
         """Return the producer and the incarnation of the events in the frame with this header."""

@@ -44,7 +44,7 @@ class OffsetTable[K: bytes | str, V](dict[K, V]):
                 self._journal = self._copied_from = None
 
     def __setitem__(self, key: K, value: V) -> None:
-        if key not in self:
+        if self._indexes and key not in self:
             for length, index in self._indexes.items():
                 index.setdefault(key[:length], {})[key] = None
         super().__setitem__(key, value)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -162,7 +163,7 @@ class _Chunks:
     async def take(self, events: list[Event[Any]], share: float, _: object) -> None:
         self.events += len(events)
         self._waiting += events
-        self._waiting_bytes += sum(event.payload_size for event in events)
+        self._waiting_bytes += sum(map(attrgetter("payload_size"), events))
         if len(self._waiting) >= CHUNK_EVENTS or self._waiting_bytes >= CHUNK_BYTES:
             await self.flush()
         if self._progress is not None:

@@ -308,7 +308,7 @@ class MessageParser(Parser):
                 body = body[size:]
             sid = words[2]
             reply = words[3].decode() if len(words) > 3 else ""
-            message = Message(words[1].decode(), body, reply, headers, size)
+            message = tuple.__new__(Message, (words[1].decode(), body, reply, headers, size))
         except (ValueError, IndexError) as error:
             self._malformed(f"malformed message dropped: {type(error).__name__}")
             if len(words) > 3 and words[3].startswith(b"$JS.ACK."):
@@ -331,6 +331,8 @@ def _parse_headers(block: bytes) -> dict[str, str]:
     for line in filter(None, lines):
         key, _, value = line.partition(":")
         headers[key.strip()] = value.strip()
+    if first == _VERSION:
+        return headers
     status, _, description = first.removeprefix(_VERSION).strip().partition(" ")
     if status:
         headers["Status"] = status

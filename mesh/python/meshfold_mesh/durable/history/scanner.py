@@ -82,9 +82,14 @@ class Scanner:
             ) from None
 
     def on_progress(self) -> None:
-        """Restart the timeout."""
-        if self._timeout_s is not None and not self._timeout.expired():
-            self._timeout.reschedule(asyncio.get_running_loop().time() + self._timeout_s)
+        """Restart the timeout, unless that would hardly change it."""
+        if self._timeout_s is not None:
+            deadline = asyncio.get_running_loop().time() + self._timeout_s
+            if (
+                deadline - (self._timeout.when() or 0) > self._timeout_s / 1000
+                and not self._timeout.expired()
+            ):
+                self._timeout.reschedule(deadline)
 
     async def index(self, device: str | None = None) -> RouteIndex | None:
         """Return the index, without its summaries. None if the route is not stored.

@@ -219,8 +219,9 @@ class BrokerBatches:
         duplicates = deduplicator.duplicates
         batch = deduplicator.add(entry, route, opened, description)
         # An offset that has moved to the broker may have events from the outboxes of another node.
-        may_be_own = opened.header.sender_tag == self._opener.tag or not self.missing.reads_outboxes
-        if may_be_own and deduplicator.offset.ahead:
+        if deduplicator.offset.ahead and (
+            opened.header.sender_tag == self._opener.tag or not self.missing.reads_outboxes
+        ):
             copies = self.missing.count_copies(route, entry, deduplicator.duplicates - duplicates)
             deduplicator.duplicates -= copies
             if batch is not None:
@@ -298,11 +299,13 @@ class BrokerBatches:
             return None
         if (events := self._ahead.next_events(first, frames.start, frames.upcoming, join=join)) is None:
             return None
-        route, opened, description, group, entry, ends, start, _ = events
+        route, opened, description, group, entry, ends, start, times = events
         if group and not self._groups.is_current(route.addr, opened.header.sender_tag, group, entry):
             return None
-        batch = events.with_times(self._add(entry, route, opened, description))
-        if self._lasting:
+        batch = self._add(entry, route, opened, description)
+        if times:
+            batch = events.with_times(batch)
+        if self._lasting and not ends:
             self.missing.reach(route, first.seq)
         frames.pass_over(route, ends, start)
         return self.missing.recover(batch) if batch and self._lasting else batch

@@ -231,30 +231,33 @@ class Deduplicator:
         :param home_fingerprint: that of the mesh at that site
         """
         header = opened.header
-        sender = opened.header.sender_tag
+        sender = header.sender_tag
         envelope, meta = EntryHeader.unwrap(opened.meta)
-        token, producer_id, inline, *_ = envelope
-        ids = envelope.ids(header)
+        token, producer_id, inline, position, offsets = envelope
+        producer, incarnation = envelope.ids(header)
         first = header.first_seq
-        last = header.first_seq + header.n_events - 1
+        count = header.n_events
+        hlc = header.hlc
+        last = first + count - 1
         batch = Batch(
             entry.seq,
             route,
             sender,
-            *ids,
+            producer,
+            incarnation,
             first,
-            header.n_events,
+            count,
             header.schema_id,
             meta,
             opened.payload,
             token,
-            hlc=header.hlc,
-            description=description or inline,
-            stored_ns=entry.time_ns,
-            offsets=envelope.offsets,
-            seed=seed_key(producer_id.seed, producer_id.group) if producer_id else NO_SEED,
-            is_refilled=entry.is_refilled or (home is not None and home.is_refilled),
-            home_ns=0 if home is None else min(home.position.time_ns, entry.time_ns),
+            hlc,
+            description or inline,
+            offsets,
+            seed_key(producer_id.seed, producer_id.group) if producer_id else NO_SEED,
+            entry.time_ns,
+            0 if home is None else min(home.position.time_ns, entry.time_ns),
+            entry.is_refilled or (home is not None and home.is_refilled),
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
             return replace(batch, hlc=NO_STAMP)
@@ -266,23 +269,25 @@ class Deduplicator:
             return None
         if producer_id is not None:
             times = self.offset.touch(source_key(route.addr.tag, run_key(TIMES, sender)))
-            times.add(min(times.last or header.hlc, header.hlc), header.hlc)
-        source = source_key(route.addr.tag, run_key(*ids))
-        if self.offset.is_of_earlier_run(source, header.hlc):
-            self.duplicates += header.n_events
+            times.add(min(times.last or hlc, hlc), hlc)
+        source = source_key(route.addr.tag, run_key(producer, incarnation))
+        if self.offset.is_of_earlier_run(source, hlc):
+            self.duplicates += count
             return None
         # A future time from one member of a group must not cover the later runs of the others.
         until_ms = entry.time_ns // 10**6 if producer_id and producer_id.group else None
-        seen = self._touch(route, source, first, header.hlc, until_ms)
-        known = seen.leading(first, last)
-        highest = 0 if seen.is_skipped else seen.last
+        seen = self._touch(route, source, first, hlc, until_ms)
+        highest = seen.last
+        known = 0 if first > highest else seen.leading(first, last)
+        if seen.is_skipped:
+            highest = 0
         # Events that came from an outbox have no entry.
         previous_seq = seen.entry_seq or min(highest, 1)
         self.duplicates += known
-        if known == header.n_events:
+        if known == count:
             return None
         unfinished, read_hlc = self._unfinished.get(source, (0, 0))
-        is_repeated = 0 < unfinished <= last and header.hlc <= read_hlc
+        is_repeated = 0 < unfinished <= last and hlc <= read_hlc
         findings = ReaderFindings(
             late=last < highest,
             was_missing=last < highest and not is_repeated,
@@ -291,7 +296,7 @@ class Deduplicator:
         )
         batch = self.gaps.check(
             replace(batch, seen=known, findings=findings),
-            envelope.position,
+            position,
             opened.sender.name,
             is_repeated=is_repeated,
             has_overtaken=has_overtaken,
@@ -359,7 +364,8 @@ class Deduplicator:
         seen = self.offset.touch(source)
         if seen.snapshot_ms:
             seen.correct_snapshot(first, hlc)
-        seen.first_hlc = min(seen.first_hlc or hlc, hlc)
+        if hlc < seen.first_hlc or not seen.first_hlc:
+            seen.first_hlc = hlc
         seen.last_hlc = max(seen.last_hlc, hlc)
         # The time that evicted runs cover could include lost events of a producer that states no position.
         if is_new and self.settings.lasting and not (self._missing and self._missing.awaits_refill(route)):
