@@ -90,7 +90,7 @@ def to_seconds(duration: Duration, name: str) -> float:
         return duration
     if isinstance(duration, str):
         ns = text_ns(duration)
-    elif isinstance(duration, Real) and not isinstance(duration, bool):
+    elif not isinstance(duration, bool) and isinstance(duration, Real):
         return float(duration)
     else:
         ns = _exact_ns(duration)
