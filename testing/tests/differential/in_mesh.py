@@ -27,7 +27,7 @@ from testing.tests.differential.link_plan import RECOVERY_S, link_node, relay_na
 from testing.tests.differential.linked_sites import link_sites
 from testing.tests.differential.oracle import SECOND, Row
 from testing.tests.differential.outcome import Outcome, ReportedGap
-from testing.tests.differential.outputs import BILLS, BILLS_COPY, PROMPT, REPLAY, consumer_name
+from testing.tests.differential.outputs import BILLS, BILLS_COPY, PROMPT, REPLAY, Output, consumer_name
 from testing.tests.differential.pipelines import TIME_WINDOWS
 from testing.tests.differential.plan import (
     CLOSED,
@@ -172,7 +172,9 @@ class _Run:
                 # An event that misses only some of its windows is a gap, but is not counted as dropped.
                 if own and (row["counters"].get("late") or any("as late" in line for line in own)):
                     self._outcome.late.add(row["name"])
-                lost = {"dead": row["dead"], "missed": row["missed"]}
+                # A redriven event whose window has closed remains a dead letter unless a repair counts it.
+                may_stay = plan.is_redriven and not Output(plan, row["name"]).is_repaired
+                lost = {"dead": 0 if may_stay else row["dead"], "missed": row["missed"]}
                 if any(lost.values()) and (not plan.loss or plan.is_redriven):
                     self._outcome.problems.append(f"{row['name']}: {lost}")
         return self._outcome
