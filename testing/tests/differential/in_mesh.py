@@ -168,7 +168,8 @@ class _Run:
             status = await site.status()
             findings = [*status.problems, *status.warnings]
             for row in (await site.command("consumer ls --json")).json["consumers"]:
-                own = [line for line in findings if row["name"] in line]
+                # Its output has the same name.
+                own = [line for line in findings if re.search(rf"(?<!/){row['name']}\b", line)]
                 # An event that misses only some of its windows is a gap, but is not counted as dropped.
                 if own and (row["counters"].get("late") or any("as late" in line for line in own)):
                     self._outcome.late.add(row["name"])
