@@ -12,7 +12,7 @@ from meshfold_mesh.durable.client.collector import (
     Collector,
 )
 
-ENTRIES = [Message(f"device-{number}", b"entry") for number in range(FLEET_SUBJECTS + 4)]
+ENTRIES = [Message(f"device-{number}", b"frame") for number in range(FLEET_SUBJECTS + 4)]
 
 
 def collecting() -> tuple[Collector, list[Message]]:

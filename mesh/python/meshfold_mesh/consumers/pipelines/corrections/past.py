@@ -12,7 +12,7 @@ __all__ = ("Past",)
 STEPS_MAX: Final = 8
 
 
-class Past(msgspec.Struct, array_like=True):
+class Past(msgspec.Struct, omit_defaults=True):
     """Times of results, in ns. Each is the first to which its rule does not apply."""
 
     #: the program and the producer that the task had at its last checkpoint
