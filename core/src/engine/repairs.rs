@@ -305,12 +305,14 @@ impl Engine {
         let Some(traits) = self.traits_of(at).cloned() else {
             return times;
         };
-        // A stage whose results are only marked still takes what an earlier one holds for a new origin.
+        // A stage still takes what an earlier one holds for a new origin, unless it has sealed that key.
         let is_marked = self.nodes[&at.0].stages[at.1].repaired == Repaired::None;
+        let mut sealed_keys = BTreeMap::new();
         if let Some(operator) = (self.nodes.get_mut(&at.0)).and_then(|node| node.operator(at.1)) {
             match operator.seal(scope, &self.out) {
                 Some(sealed) if is_marked => times = sealed,
-                Some(sealed) => return sealed,
+                Some(sealed) if matches!(scope, Scope::Key(_)) => return sealed,
+                Some(sealed) => (times.others, sealed_keys) = (sealed.others, sealed.keys),
                 None => times.others = operator.holds_after(),
             }
         }
@@ -327,6 +329,7 @@ impl Engine {
             }
             times.lower(&own);
         }
+        times.keys.extend(sealed_keys);
         times
     }
 

@@ -79,6 +79,11 @@ def test_a_filled_gap_and_a_state_that_was_given_up_are_repaired(check) -> None:
     check()
 
 
+@pytest.mark.seeds([960_271], new=0)
+def test_a_repair_leaves_it_to_the_live_graph_to_publish_what_an_earlier_window_holds(check) -> None:
+    check()
+
+
 @pytest.mark.seeds([930_050, 930_217, 930_222], new=0)
 def test_a_late_row_changes_exactly_the_results_that_it_applies_to(check) -> None:
     check()
