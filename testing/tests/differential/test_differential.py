@@ -104,6 +104,13 @@ def test_customers_totals_so_far_and_shifts_agree_with_the_oracle(check) -> None
     check("billing")
 
 
+@pytest.mark.seeds([970_010], new=0)
+def test_an_erasure_in_a_mesh_agrees_with_the_oracle(check, seed: int) -> None:
+    plan = plan_of(seed, ["mesh", "billing"])
+    assert any(isinstance(step, Correction) and step.is_erasure for step in plan.body)
+    check("mesh", "billing")
+
+
 @pytest.mark.seeds([1, 5], new=30)
 @pytest.mark.parametrize(
     "options", [(), pytest.param(("rewinds",), marks=pytest.mark.soak)], ids=["right code", "rewinds"]
