@@ -57,3 +57,4 @@ def test_a_plain_node_loads_neither_raft_nor_the_services_of_a_voter_nor_command
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"meshfold_consensus.raft_log", "meshfold_mesh.voter.control", "meshfold_ops"} & set(loaded)
     assert not {"meshfold_mesh.consumers.runner", "meshfold_mesh.durable.durable_log"} & set(loaded)
+    assert not {"meshfold_mesh.node.session", "aiohttp"} & set(loaded)

@@ -62,28 +62,19 @@ _GUESSES = {
 
 
 def _load(name: str) -> object:
-    import gc
     from importlib import import_module
+
+    from meshfold_core.imports import without_collections
 
     if name == "__version__":
         return import_module("meshfold_native").VERSION
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}{_advice(name)}")
-    # Imports create many objects but no garbage, so garbage collection during them only wastes time.
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
+    with without_collections():
         # Cache the name, so that later lookups bypass this function.
         globals()[name] = getattr(
             import_module("meshfold.mesh" if name in _OF_MESH else "meshfold.core"), name
         )
-    finally:
-        if was_enabled:
-            if not gc.get_freeze_count():
-                # This makes them old, so that the next collection does not visit them all.
-                gc.freeze()
-                gc.unfreeze()
-            gc.enable()
     return globals()[name]
 
 

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from meshfold_mesh.member.context import Context
     from meshfold_mesh.node import Member as Member
     from meshfold_mesh.node import Node
-    from meshfold_mesh.node import WriteResponse as WriteResponse
     from meshfold_mesh.node.admin import NodeAdmin as NodeAdmin
     from meshfold_mesh.node.diagnostics import NodeDiagnostics as NodeDiagnostics
     from meshfold_mesh.node.history import Exported as Exported
@@ -53,6 +52,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.rpc.call_route import call
     from meshfold_mesh.rpc.control_log import NodeLog as NodeLog
     from meshfold_mesh.rpc.election import Election as Election
+    from meshfold_mesh.rpc.write_client import WriteResponse as WriteResponse
 
 __all__ = (
     "Consumer",
@@ -106,7 +106,7 @@ _HOMES = {
     "Consumer": "meshfold_mesh.consumers.consumer",
     "WorkQueue": "meshfold_mesh.consumers.queues.work_queue",
     "not_before": "meshfold_mesh.consumers.queues.delay",
-    "WriteResponse": "meshfold_mesh.node",
+    "WriteResponse": "meshfold_mesh.rpc.write_client",
     **dict.fromkeys(
         ("ConfigError", "MeshError", "TooLarge", "TransportClosed", "TransportTimeout"),
         "meshfold_core.errors",
@@ -119,4 +119,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(_HOMES[name]), name)
+    from meshfold_core.imports import without_collections
+
+    with without_collections():
+        return getattr(import_module(_HOMES[name]), name)

@@ -9,8 +9,9 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final, Protocol
+
+import msgspec
 
 from meshfold_consensus.lease_deadline import LeaseDeadline
 from meshfold_consensus.lease_table import Busy, Leadership
@@ -29,8 +30,7 @@ RETRY_DELAY_S: Final = 0.1
 TRANSIENT_ERRORS: Final = (TransportTimeout, TransportClosed, NoQuorum, NotLeader)
 
 
-@dataclass(frozen=True, slots=True)
-class Granted:
+class Granted(msgspec.Struct, frozen=True):
     """The response to a successful campaign: the token, and the lease times that the voter uses."""
 
     token: Token

@@ -57,21 +57,18 @@ class Leadership:
     leader_id: str
 
 
-@dataclass(frozen=True, slots=True)
-class Busy:
+class Busy(msgspec.Struct, frozen=True):
     """The response to a campaign that cannot win now. Retry after `retry_ms`."""
 
     leader: str
     retry_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Vacant:
+class Vacant(msgspec.Struct, frozen=True):
     """The lease is free. Write the grant to the log, then call `granted`, or `forget` if the write failed."""
 
 
-@dataclass(slots=True)
-class _Lease:
+class _Lease(msgspec.Struct):
     holder: LeaseHolder
     number: int
     free_at_ns: int

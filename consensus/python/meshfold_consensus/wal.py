@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
+import msgspec
+
 from meshfold_native import crc32c
 
 __all__ = ("RECORD_BYTES_MAX", "Entry", "Kind", "Scan", "Snapshot", "encode_entry", "scan")
@@ -51,8 +53,7 @@ class Entry:
     data: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
-class Scan:
+class Scan(msgspec.Struct, frozen=True):
     """The result of reading a log file.
 
     `entries` are the valid entries, and `ends` the end offset of each of them.

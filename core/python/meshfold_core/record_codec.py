@@ -11,7 +11,6 @@ three-byte prefix that contains that level. `docs/contributing/formats.md` descr
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Literal
 
@@ -62,8 +61,7 @@ def check_level(level: int, what: str) -> None:
         )
 
 
-@dataclass(frozen=True)
-class EarlierShape:
+class EarlierShape(msgspec.Struct, frozen=True):
     """The type that a record had from the level `since` until its next change.
 
     By default, fields are copied by name: new fields get their defaults when the record is read, and are

@@ -25,6 +25,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
+import msgspec
+
 from meshfold_core.errors import FrameRejected
 from meshfold_security.capacity import MESH_MEMBERS_MAX
 from meshfold_security.codec import Reader
@@ -93,8 +95,7 @@ class StartRecord:
         return cls(node_pub, incarnation, predecessor, hlc, raw)
 
 
-@dataclass(frozen=True, slots=True)
-class _Incarnation:
+class _Incarnation(msgspec.Struct, frozen=True):
     record: StartRecord
     #: when this node received the record, in ms of the monotonic clock
     received_ms: int
@@ -104,8 +105,7 @@ class _Incarnation:
     is_restore: bool = False
 
 
-@dataclass(slots=True)
-class _Clone:
+class _Clone(msgspec.Struct):
     """The copies of one node, which are all rejected until an operator decides."""
 
     why: str

@@ -8,9 +8,10 @@ import contextlib
 import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from itertools import islice
 from typing import Final, Literal
+
+import msgspec
 
 from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.address import Address
@@ -59,8 +60,7 @@ _SEALED: Final = Flags.ENC | Flags.SIG
 _KeyOf = Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]]
 
 
-@dataclass(frozen=True, slots=True)
-class OpenedControl:
+class OpenedControl(msgspec.Struct, frozen=True):
     """A valid control frame.
 
     `stale` is empty if the timestamp shows that the frame is recent, and otherwise the reason why it does

@@ -8,9 +8,10 @@ revocation.
 """
 
 import struct
-from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
+
+import msgspec
 
 from meshfold_core.ports.access import Decision
 from meshfold_native import SectionKey, VerifyingKey
@@ -30,8 +31,7 @@ _FIELDS: Final = struct.Struct(">6xH8s8s8sQIIQQII8s")
 PREDICTED_BYTES_MAX: Final = 16 * 1024
 
 
-@dataclass(slots=True)
-class Prediction:
+class Prediction(msgspec.Struct):
     """What is known about the next whole, encrypted and signed frame of one sender on one route."""
 
     header: Header

@@ -2,9 +2,10 @@
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Self
+
+import msgspec
 
 from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
@@ -19,8 +20,7 @@ if TYPE_CHECKING:
 __all__ = ("Causes", "EventFilter", "effects_of", "retained_events")
 
 
-@dataclass(frozen=True, slots=True)
-class EventFilter:
+class EventFilter(msgspec.Struct, frozen=True):
     """The search criteria. A field that is None matches everything."""
 
     route: Address | None = None

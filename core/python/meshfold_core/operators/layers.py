@@ -7,8 +7,9 @@ In a **round**, consecutive layers also rewrite what has not changed. Once it is
 it are not needed. So a snapshot of a large state is taken a little at a time.
 """
 
-from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
+
+import msgspec
 
 __all__ = ("Piece", "Rewrite", "as_layer", "layers_in")
 
@@ -17,8 +18,7 @@ _LENGTH_BYTES: Final = 4
 Piece: TypeAlias = bytes | memoryview
 
 
-@dataclass(slots=True)
-class Rewrite:
+class Rewrite(msgspec.Struct):
     """The part of a round that one checkpoint rewrites. Capturing the state fills in the last two fields."""
 
     round: Literal["none", "begins", "continues"] = "none"

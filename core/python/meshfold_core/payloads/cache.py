@@ -3,8 +3,9 @@
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 __all__ = ("FetchCache", "SharedFetch")
 
@@ -12,11 +13,10 @@ __all__ = ("FetchCache", "SharedFetch")
 VALUES_MAX: Final = 16_384
 
 
-@dataclass(slots=True)
-class SharedFetch:
+class SharedFetch(msgspec.Struct):
     """A running fetch, for which several threads can wait."""
 
-    done: threading.Event = field(default_factory=threading.Event)
+    done: threading.Event = msgspec.field(default_factory=threading.Event)
     data: bytes | None = None
     error: BaseException | None = None
 

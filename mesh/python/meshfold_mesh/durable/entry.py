@@ -9,9 +9,10 @@ import hashlib
 import hmac
 import struct
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
+
+import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
@@ -144,8 +145,7 @@ class Sealable(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class Sections:
+class Sections(msgspec.Struct, frozen=True):
     """A `Sealable` of any bytes."""
 
     first_seq: int

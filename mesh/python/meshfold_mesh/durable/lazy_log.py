@@ -5,6 +5,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from meshfold_core.concurrency.scope import Scope
+from meshfold_core.imports import without_collections
 from meshfold_core.model.address import Address
 from meshfold_core.payloads.location import PayloadLocation
 from meshfold_mesh.durable.local_client import LocalClient
@@ -93,9 +94,10 @@ class LazyLog:
         return self._routes
 
     def _create(self) -> DurableRoutes:
-        from meshfold_mesh.durable.durable_log import DurableLog
-        from meshfold_mesh.durable.payloads import StoredPayloads
-        from meshfold_mesh.durable.routes import DurableRoutes
+        with without_collections():
+            from meshfold_mesh.durable.durable_log import DurableLog
+            from meshfold_mesh.durable.payloads import StoredPayloads
+            from meshfold_mesh.durable.routes import DurableRoutes
 
         log = DurableLog(
             me=self._me,

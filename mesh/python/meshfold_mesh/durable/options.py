@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Any, Final
 
+import msgspec
+
 from meshfold_consensus import Token
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import WiringError
@@ -16,8 +18,7 @@ __all__ = ("ReadOptions", "ShareOptions", "require_durable", "require_reachable"
 _FIRST: Final = ParsedPosition("first")
 
 
-@dataclass(frozen=True, slots=True)
-class ShareOptions:
+class ShareOptions(msgspec.Struct, frozen=True):
     """How a route is stored."""
 
     delivery: str

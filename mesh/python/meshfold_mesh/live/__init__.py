@@ -4,7 +4,5 @@ A bridge is the visible part of a graph through which a route is sent to the mes
 """
 
 from meshfold_mesh.live.base import Bridge, Publisher, Subscriber
-from meshfold_mesh.live.incoming import IncomingBridge
-from meshfold_mesh.live.outgoing import OutgoingBridge
 
-__all__ = ("Bridge", "IncomingBridge", "OutgoingBridge", "Publisher", "Subscriber")
+__all__ = ("Bridge", "Publisher", "Subscriber")

@@ -1,17 +1,16 @@
 """Tracks which shared routes need attention at the next heartbeat, so that idle routes cost nothing."""
 
-from dataclasses import dataclass, field
+import msgspec
 
 __all__ = ("RouteActivity",)
 
 
-@dataclass(frozen=True, slots=True)
-class RouteActivity:
+class RouteActivity(msgspec.Struct, frozen=True):
     """Sets of route addresses. The outgoing bridges of a node add themselves, from any thread."""
 
     #: routes whose counters may have changed since the last heartbeat
-    changed: set[str] = field(default_factory=set[str])
+    changed: set[str] = msgspec.field(default_factory=set[str])
     #: routes whose events are sent live, and not only stored
-    live: set[str] = field(default_factory=set[str])
+    live: set[str] = msgspec.field(default_factory=set[str])
     #: routes with a reader that sends credit
-    credited: set[str] = field(default_factory=set[str])
+    credited: set[str] = msgspec.field(default_factory=set[str])

@@ -9,8 +9,9 @@ so they get the taint ORDER_KEYED.
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
+
+import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import DecodeError, FrameRejected, MeshfoldError, SchemaMismatch, TaintExceeded
@@ -40,10 +41,9 @@ class Producer(NamedTuple):
     incarnation: bytes
 
 
-@dataclass(slots=True)
-class _State:
+class _State(msgspec.Struct):
     #: Frames that wait for the retained values. None once frames are delivered as they arrive.
-    waiting: deque[Opened] | None = field(default_factory=deque[Opened])
+    waiting: deque[Opened] | None = msgspec.field(default_factory=deque[Opened])
     size_bytes: int = 0
     #: Retained values above this sequence number may be missing. None if nothing is missing.
     missing_after: int | None = None

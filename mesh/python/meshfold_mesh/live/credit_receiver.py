@@ -12,8 +12,9 @@ and sign each frame once for each reader.
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final, NamedTuple
+
+import msgspec
 
 from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.flow.notes import RemoteReader
@@ -39,8 +40,7 @@ FRAMES_MAX: Final = 4096
 NO_LIMIT: Final = 2**63
 
 
-@dataclass(slots=True)
-class _Reader:
+class _Reader(msgspec.Struct):
     name: str
     incarnation: bytes
     at: int

@@ -13,9 +13,10 @@ import asyncio
 import contextlib
 import weakref
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
+
+import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import KeyMissing, TransportClosed
@@ -39,8 +40,7 @@ _Producer = tuple[bytes, bytes]
 NO_LIMIT: Final = 2**63
 
 
-@dataclass(slots=True)
-class _Granted:
+class _Granted(msgspec.Struct):
     """The last credit of a producer, and the payload bytes received from it since."""
 
     at: int

@@ -6,8 +6,9 @@ The queries of many bridges to one owner are combined, so a thousand routes take
 import asyncio
 import struct
 from collections import deque
-from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
+
+import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import FrameRejected, MeshfoldError, TransportTimeout
@@ -53,8 +54,7 @@ class RetainedEvent(NamedTuple):
         return cls(seq, data[4 : 4 + size], data[4 + size :])
 
 
-@dataclass(slots=True)
-class RetainedValues:
+class RetainedValues(msgspec.Struct):
     """The values that an owner retains of one route."""
 
     #: the incarnation of the owner that published them
@@ -65,17 +65,16 @@ class RetainedValues:
     #: events from this number on are sent live
     next_seq: int = 1
     #: Sorted by sequence number.
-    events: list[RetainedEvent] = field(default_factory=list[RetainedEvent])
+    events: list[RetainedEvent] = msgspec.field(default_factory=list[RetainedEvent])
     #: Where the live stream started, or None if that is unknown.
     began: LiveStart | None = None
     #: The newest frames at the time of the last response.
     recent: tuple[LiveStart, ...] = ()
     #: The first numbers of all these frames, and when they were sent by the reader's monotonic clock.
-    send_times: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    send_times: list[tuple[int, int]] = msgspec.field(default_factory=list[tuple[int, int]])
 
 
-@dataclass(slots=True)
-class _Fetch:
+class _Fetch(msgspec.Struct):
     """The progress of fetching one route."""
 
     address: str
@@ -85,9 +84,9 @@ class _Fetch:
     schema_id: bytes
     result: asyncio.Future[RetainedValues]
     deadline: float
-    retained: RetainedValues = field(default_factory=RetainedValues)
+    retained: RetainedValues = msgspec.field(default_factory=RetainedValues)
     #: The received prefix of an event that is too large for one response, and its sequence number.
-    part: bytearray = field(default_factory=bytearray)
+    part: bytearray = msgspec.field(default_factory=bytearray)
     part_seq: int = 0
 
     def take(self, incarnation: bytes, row: RetainedRoute) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Protocol
 
+import msgspec
 from msgspec import structs
 
 from meshfold_core.bounded_dict import BoundedDict
@@ -57,8 +58,7 @@ class Member:
     age_ms: int
 
 
-@dataclass(slots=True)
-class _Seen:
+class _Seen(msgspec.Struct):
     heartbeat: Heartbeat
     incarnation: bytes
     at_mono_ns: int

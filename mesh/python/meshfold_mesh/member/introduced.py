@@ -5,7 +5,8 @@ issuers before anything else.
 """
 
 import struct
-from dataclasses import dataclass
+
+import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_security import Identity
@@ -14,8 +15,7 @@ from meshfold_security.frame import SENDER_TAG
 __all__ = ("IdentityEnvelope", "introduce")
 
 
-@dataclass(frozen=True, slots=True)
-class IdentityEnvelope:
+class IdentityEnvelope(msgspec.Struct, frozen=True):
     """The sender's identity record and the encrypted bytes. Nothing is verified yet."""
 
     identity: bytes

@@ -9,9 +9,10 @@ contains the permission that allowed it.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple
+
+import msgspec
 
 from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.budget import Budget, Limit
@@ -43,14 +44,15 @@ def parse_address(text: str) -> Address:
     return Address.parse(text)
 
 
-@dataclass(slots=True)
-class _Known:
+class _Known(msgspec.Struct):
     """The claims of a node that were granted."""
 
     #: the capabilities of its valid grants
     permissions: frozenset[Capability] = frozenset()
     #: each with the permission that allows it
-    routes: dict[tuple[Action, str], Capability] = field(default_factory=dict[tuple[Action, str], Capability])
+    routes: dict[tuple[Action, str], Capability] = msgspec.field(
+        default_factory=dict[tuple[Action, str], Capability]
+    )
 
     def add(self, action: Action, address: str) -> None:
         """Remember a claim that was granted."""

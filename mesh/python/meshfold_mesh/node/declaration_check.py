@@ -10,10 +10,11 @@ route has no declaration or one of these problems, so a mesh without a mismatch 
 import asyncio
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
+
+import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import wait_for_event
@@ -57,14 +58,13 @@ class _Consumer(NamedTuple):
     is_closed: Callable[[], bool]
 
 
-@dataclass(slots=True)
-class _Pending:
+class _Pending(msgspec.Struct):
     route: Route[Any]
     since_s: float
     #: of its reader. None if its durability is not checked
     is_closed: Callable[[], bool] | None = None
     #: by name
-    consumers: dict[str, _Consumer] = field(default_factory=dict[str, _Consumer])
+    consumers: dict[str, _Consumer] = msgspec.field(default_factory=dict[str, _Consumer])
 
 
 class DeclarationCheck:

@@ -1,18 +1,20 @@
 """`NodeDiagnostics`, the object behind `node.diagnostics`."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshfold_core.model.arguments import check_choice
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.member.directory import Member
-from meshfold_mesh.node.introspection.inspector import Inspector
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.protocol.event_search import Effect, FoundLineage
 from meshfold_mesh.protocol.flow_totals import FlowAudit
 from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.report import HEALTH, Report
 from meshfold_mesh.protocol.route_rows import SECTIONS
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node.introspection.inspector import Inspector
 
 __all__ = ("NodeDiagnostics",)
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 from meshfold_core.concurrency.scope import error_text
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.imports import without_collections
 from meshfold_core.kernel.kernel import set_device_host
 from meshfold_core.model.clocks import SystemClock
 from meshfold_mesh.base.files import as_store_error
@@ -31,8 +32,6 @@ from meshfold_mesh.node.declarations import Declaration, DeclaredConsumer
 from meshfold_mesh.node.devices.node_devices import NodeDevices
 from meshfold_mesh.node.devices.parts import DeviceParts
 from meshfold_mesh.node.loop_thread import LoopThread
-from meshfold_mesh.node.session import Session
-from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.rpc.election import Election
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_native import end_in_child
@@ -40,6 +39,8 @@ from meshfold_native import end_in_child
 if TYPE_CHECKING:
     from meshfold_mesh.node.replica import ReplicaProcess
     from meshfold_mesh.node.replica_consumers import CompanionNode
+    from meshfold_mesh.node.session import Session
+    from meshfold_mesh.protocol.report import Report
 
     RunCompanion = Callable[..., AbstractAsyncContextManager[CompanionNode]]
 
@@ -194,6 +195,9 @@ class NodeLifecycle:
             raise WiringError(
                 f"node {self._name} was entered before", fix="open a new one with `Node.open`", item="node"
             )
+        with without_collections():
+            from meshfold_mesh.node.session import Session
+
         self._loop = asyncio.get_running_loop()
         scope = self._scope = CancelScope()
         self._serve_health(self._loop)

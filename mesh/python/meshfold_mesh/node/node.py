@@ -51,7 +51,6 @@ from meshfold_mesh.live.base import Bridge, Level
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
-from meshfold_mesh.node.diagnostics import NodeDiagnostics
 from meshfold_mesh.node.history import (
     Exported,
     export_history,
@@ -75,9 +74,7 @@ from meshfold_mesh.node.run_node import run_node
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
 from meshfold_mesh.rpc.call_route import CallRoute
 from meshfold_mesh.rpc.call_values import time_left_s, typed_value
-from meshfold_mesh.rpc.control_log import NodeLog
 from meshfold_mesh.rpc.election import Election
-from meshfold_mesh.rpc.write_client import WriteResponse
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_mesh.telemetry.app_spans import active_traceparent
 from meshfold_security.join import of_fleet
@@ -98,9 +95,12 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
     from meshfold_mesh.durable.subscriptions.follower import StreamBatch
     from meshfold_mesh.node.admin import NodeAdmin
+    from meshfold_mesh.node.diagnostics import NodeDiagnostics
     from meshfold_mesh.node.node_tokens import NodeTokens
     from meshfold_mesh.node.replica_consumers import CompanionNode
     from meshfold_mesh.node.session import Session
+    from meshfold_mesh.rpc.control_log import NodeLog
+    from meshfold_mesh.rpc.write_client import WriteResponse
 
 __all__ = ("Node",)
 
@@ -1402,6 +1402,8 @@ class Node:
         It has a small capacity, so use it for configuration and coordination, and not for data.
         """
         session = self._running
+        from meshfold_mesh.rpc.control_log import NodeLog
+
         return NodeLog(lambda: session().voter_client, lambda: session().voter.log_status(), self._reply)
 
     # Operations
@@ -1409,6 +1411,8 @@ class Node:
     @property
     def diagnostics(self) -> NodeDiagnostics:
         """Read-only insight into this node and the mesh: health reports, members, lineage and flow audits."""
+        from meshfold_mesh.node.diagnostics import NodeDiagnostics
+
         return NodeDiagnostics(self._lifecycle)
 
     @property

@@ -25,7 +25,6 @@ from meshfold_mesh.node.processing.live_pipeline import LiveDefinition, reject_c
 from meshfold_mesh.node.processing.node_pipeline import NodePipeline
 from meshfold_mesh.node.processing.pipeline_ends import NodePipelineEnds
 from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner
-from meshfold_mesh.node.session import Session
 from meshfold_native import offer_corrections
 
 if TYPE_CHECKING:
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.settings import QueueSettings
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
     from meshfold_mesh.delivery.handler_spec import HandlerSpec
+    from meshfold_mesh.node.session import Session
 
 __all__ = ("NodeConsumers",)
 

@@ -34,7 +34,6 @@ from meshfold_mesh.delivery.current_inputs import with_current_inputs
 from meshfold_mesh.live.base import LEVELS, Level, Publisher, Subscriber
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.processing.pipeline_runner import is_private
-from meshfold_mesh.node.session import Session
 from meshfold_mesh.node.value_batch import PART_EVENTS, ValueBatch
 from meshfold_mesh.telemetry.app_spans import in_active_trace
 from meshfold_native import offer_corrections
@@ -43,6 +42,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.durable.subscriptions.follower import StreamBatch
     from meshfold_mesh.durable.writing.attribution import RouteAttribution
     from meshfold_mesh.durable.writing.outgoing import DurablePublisher
+    from meshfold_mesh.node.session import Session
     from meshfold_mesh.node.tokens.principal import TokenPrincipal
 
 __all__ = ("NodeRoutes",)

@@ -7,9 +7,9 @@ For a delta, only the new routes are checked.
 import asyncio
 import contextlib
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Final
 
+import msgspec
 from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
@@ -45,8 +45,7 @@ RECHECK_BYTES: Final = 32
 RECHECK_MS: Final = 60_000
 
 
-@dataclass(slots=True)
-class _Followed:
+class _Followed(msgspec.Struct):
     """The heartbeats on one subject."""
 
     sender: Identity

@@ -12,10 +12,10 @@ requests a whole heartbeat. Any number of recipients can check a pulse with one 
 would send a different message to every node.
 """
 
-from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final
 
+import msgspec
 from msgspec import structs
 
 from meshfold_core.errors import FrameRejected
@@ -152,17 +152,16 @@ def _changes(last: Heartbeat, now: Heartbeat, base: bytes) -> Heartbeat:
     return structs.replace(_continuing(now, base), routes=routes, reads=reads, gone=gone)
 
 
-@dataclass(slots=True)
-class _Collected:
+class _Collected(msgspec.Struct):
     """What the messages since the last complete heartbeat have changed.
 
     The dicts of None are ordered sets.
     """
 
-    routes: dict[str, Tally] = field(default_factory=dict[str, Tally])
-    shared: dict[str, None] = field(default_factory=dict[str, None])
-    reads: dict[str, None] = field(default_factory=dict[str, None])
-    gone: dict[str, None] = field(default_factory=dict[str, None])
+    routes: dict[str, Tally] = msgspec.field(default_factory=dict[str, Tally])
+    shared: dict[str, None] = msgspec.field(default_factory=dict[str, None])
+    reads: dict[str, None] = msgspec.field(default_factory=dict[str, None])
+    gone: dict[str, None] = msgspec.field(default_factory=dict[str, None])
 
 
 class HeartbeatReader:

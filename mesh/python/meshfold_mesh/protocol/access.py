@@ -7,8 +7,9 @@ The field `to` of a rule completes the error message `NAME may not ...`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
+
+import msgspec
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.registry import Action
@@ -42,16 +43,14 @@ __all__ = (
 )
 
 
-@dataclass(frozen=True)
-class Derived:
+class Derived(msgspec.Struct, frozen=True):
     """Objects that a function computes from the request."""
 
     text: str
     names: Callable[[Any], Iterable[str]]
 
 
-@dataclass(frozen=True)
-class Stored:
+class Stored(msgspec.Struct, frozen=True):
     """Routes that only the serving node knows. Its handler is registered with a function that finds them."""
 
     text: str
@@ -89,38 +88,32 @@ def _items(value: Any) -> Sequence[Any]:
     return items if isinstance(value, (list, tuple)) else (value,)
 
 
-@dataclass(frozen=True)
-class Itself:
+class Itself(msgspec.Struct, frozen=True):
     """The sender is the serving node."""
 
 
-@dataclass(frozen=True)
-class Voter:
+class Voter(msgspec.Struct, frozen=True):
     """The sender is a voter, or a learner that the root key has proposed as one."""
 
 
-@dataclass(frozen=True)
-class RunsLinks:
+class RunsLinks(msgspec.Struct, frozen=True):
     """The sender may run the links to other sites."""
 
 
-@dataclass(frozen=True)
-class HoldsAnyGrant:
+class HoldsAnyGrant(msgspec.Struct, frozen=True):
     """The sender holds a valid grant, or is the serving node."""
 
     to: str
 
 
-@dataclass(frozen=True)
-class Holds:
+class Holds(msgspec.Struct, frozen=True):
     """The sender holds one of some actions, on any route."""
 
     actions: Action
     to: str
 
 
-@dataclass(frozen=True)
-class Administers:
+class Administers(msgspec.Struct, frozen=True):
     """The sender holds KEY_ADMIN on some routes. A derived or stored object is a pattern."""
 
     to: str
@@ -128,52 +121,45 @@ class Administers:
     routes: Objects | Stored | None = None
 
 
-@dataclass(frozen=True)
-class OnRoutes:
+class OnRoutes(msgspec.Struct, frozen=True):
     """The sender holds an action on each route."""
 
     action: Action
     routes: Objects
 
 
-@dataclass(frozen=True)
-class Owns:
+class Owns(msgspec.Struct, frozen=True):
     """The sender holds OWN on each route. A denial is not audited, which suits `Either`."""
 
     routes: Objects
 
 
-@dataclass(frozen=True)
-class UsesStore:
+class UsesStore(msgspec.Struct, frozen=True):
     """The sender holds META_READ or OWN on each route, or carries it to other sites."""
 
     routes: Objects
 
 
-@dataclass(frozen=True)
-class SeesRoutes:
+class SeesRoutes(msgspec.Struct, frozen=True):
     """The sender may use each route in some way."""
 
     routes: Objects
 
 
-@dataclass(frozen=True)
-class Carries:
+class Carries(msgspec.Struct, frozen=True):
     """The sender may carry the routes of each pattern to other sites."""
 
     patterns: Objects
 
 
-@dataclass(frozen=True)
-class OnConsumer:
+class OnConsumer(msgspec.Struct, frozen=True):
     """The sender holds one of some actions on the routes of a consumer. OWN lets it run that."""
 
     consumer: Objects
     actions: tuple[Action, ...] = (Action.OWN,)
 
 
-@dataclass(frozen=True)
-class ControlsConsumer:
+class ControlsConsumer(msgspec.Struct, frozen=True):
     """The sender may run or administer a consumer with failover, or administers the inputs of another one.
 
     The handler is registered with a function that finds the consumer.
@@ -184,30 +170,26 @@ class ControlsConsumer:
     to: str
 
 
-@dataclass(frozen=True)
-class Leads:
+class Leads(msgspec.Struct, frozen=True):
     """The sender holds LEAD on an election, or may run the consumer that it belongs to."""
 
     election: str
 
 
-@dataclass(frozen=True)
-class ReadsKeys:
+class ReadsKeys(msgspec.Struct, frozen=True):
     """The sender may read a key of the control log, or all keys with a prefix."""
 
     key: str
 
 
-@dataclass(frozen=True)
-class ChangesKey:
+class ChangesKey(msgspec.Struct, frozen=True):
     """The sender owns an application's key in the control log, or deletes one that it administers."""
 
     key: str
     operation: str
 
 
-@dataclass(frozen=True)
-class Either:
+class Either(msgspec.Struct, frozen=True):
     """One of two rules holds."""
 
     first: Itself | Voter | RunsLinks | Holds | Owns
@@ -216,8 +198,7 @@ class Either:
     reports_first: bool = False
 
 
-@dataclass(frozen=True)
-class When:
+class When(msgspec.Struct, frozen=True):
     """A rule that applies only if a field of the request is set, or not empty."""
 
     field: str
@@ -275,7 +256,7 @@ class Access:
         return [
             value
             for rule in _nested(self.rules)
-            for name, value in vars(rule).items()
+            for name, value in msgspec.structs.asdict(rule).items()
             if isinstance(value, str) and name != "to"
         ]
 

@@ -145,8 +145,7 @@ class Call[RequestT, ResponseT]:
             ) from None
 
 
-@dataclass(frozen=True, slots=True)
-class Responses[ResponseT]:
+class Responses[ResponseT](msgspec.Struct, frozen=True):
     """The responses of all nodes to one call."""
 
     #: by node name, in alphabetical order

@@ -3,8 +3,9 @@
 import math
 import time
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Any, Final, cast
+
+import msgspec
 
 from meshfold_core.model.arguments import check_size
 from meshfold_core.model.route import Route
@@ -52,8 +53,7 @@ class ValueReader[T]:
         return schema.decode(self._converters.find(value.schema_id, value.description)(value.data))
 
 
-@dataclass(slots=True)
-class CallDeadline:
+class CallDeadline(msgspec.Struct):
     """The deadline of the call that is being served, by the monotonic clock. Remove it with infinity."""
 
     end_s: float

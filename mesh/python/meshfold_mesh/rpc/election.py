@@ -4,8 +4,9 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
 
 from meshfold_consensus import (
     LEASE_S,
@@ -35,7 +36,9 @@ from meshfold_mesh.protocol.elections import (
     GroupName,
     HeldLease,
 )
-from meshfold_mesh.rpc.voter_client import VoterClient
+
+if TYPE_CHECKING:
+    from meshfold_mesh.rpc.voter_client import VoterClient
 
 __all__ = ("Election", "MeshElectionClient")
 
@@ -45,8 +48,7 @@ OBSERVE_S: Final = 0.25
 CANDIDATE_S: Final = 3.0
 
 
-@dataclass(slots=True)
-class _Campaign:
+class _Campaign(msgspec.Struct):
     #: until when the election had a leader, or when the campaign began
     led_s: float
     ends_s: float = math.inf

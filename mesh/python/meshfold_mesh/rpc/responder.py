@@ -1,9 +1,10 @@
 """Serves the queries that other nodes send to this node."""
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
 
 from meshfold_core.concurrency.fair_semaphore import FairSemaphore
 from meshfold_core.concurrency.scope import Scope
@@ -46,8 +47,7 @@ class Handlers(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class ResponseParts[ResponseT]:
+class ResponseParts[ResponseT](msgspec.Struct, frozen=True):
     """Lets the handler of a request with several items respond to some of them early."""
 
     #: sends a part of the response

@@ -6,9 +6,10 @@ results. A stored route never moves, because offsets, cut-offs and the index ref
 
 import re
 from collections.abc import Collection
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
+
+import msgspec
 
 from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
@@ -25,8 +26,7 @@ ROUTES_MAX: Final = 64
 CACHED_MAX: Final = 65_536
 
 
-@dataclass(frozen=True)
-class StreamRules:
+class StreamRules(msgspec.Struct, frozen=True):
     """Assigns each route to a stream."""
 
     #: each pattern with the alias of its stream. Those of different streams do not overlap

@@ -24,6 +24,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+import msgspec
+
 from meshfold_core.kernel.tracing import SpanRecord
 
 __all__ = ("SpanAttributes", "SpanView", "describe", "iso_time")
@@ -56,8 +58,7 @@ class SpanAttributes:
     keys: bool = False
 
 
-@dataclass(frozen=True)
-class SpanView:
+class SpanView(msgspec.Struct, frozen=True):
     """A span for exporters and the `trace` query."""
 
     name: str

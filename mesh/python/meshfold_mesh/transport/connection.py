@@ -10,9 +10,9 @@ import os
 import re
 import ssl
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 from nats import errors
 from nats.aio.subscription import Subscription
 
@@ -46,8 +46,7 @@ _SUBSCRIPTION = re.compile(r'subscription to "([^"]+)"')
 _log = get_logger("meshfold.mesh.transport")
 
 
-@dataclass(frozen=True, slots=True)
-class Interest:
+class Interest(msgspec.Struct, frozen=True):
     """A subscription on one connection."""
 
     client: HardenedClient
@@ -61,8 +60,7 @@ class Interest:
         self.client.stop_listening(self.subscription, drain=drain)
 
 
-@dataclass(slots=True, eq=False)
-class _Asked:
+class _Asked(msgspec.Struct, eq=False):
     """A subscription that the server has not confirmed yet."""
 
     refused: bool = False

@@ -8,8 +8,9 @@ with KEY_ADMIN on `>`, and can be changed only by their dedicated commands.
 
 import asyncio
 import secrets
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from meshfold_consensus import Command, Op
 from meshfold_consensus.raft_log import RaftLog
@@ -57,8 +58,7 @@ SNAPSHOTS_MAX: Final = 64
 SNAPSHOTS_EACH_MAX: Final = 4
 
 
-@dataclass(frozen=True, slots=True)
-class _Snapshot:
+class _Snapshot(msgspec.Struct, frozen=True):
     member: str
     index: int
     rest: list[tuple[str, Versioned]]

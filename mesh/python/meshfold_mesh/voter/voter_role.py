@@ -7,6 +7,7 @@ from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError
+from meshfold_core.imports import without_collections
 from meshfold_core.ports.control_log import LogStatus
 from meshfold_core.ports.transport import TransportEvent
 from meshfold_mesh.member.enrolment import AuthorityFolder
@@ -143,8 +144,9 @@ class VoterRole:
 
     async def _open_services(self) -> None:
         # Only a voter loads these modules.
-        from meshfold_mesh.voter.control import Control
-        from meshfold_mesh.voter.voter_services import VoterServices
+        with without_collections():
+            from meshfold_mesh.voter.control import Control
+            from meshfold_mesh.voter.voter_services import VoterServices
 
         parts = self._parts
         scope, log_scope = self._voter_scopes = [parent.child("voter") for parent in self._parents]

@@ -8,8 +8,9 @@ once.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from meshfold_core.errors import QueueFull, TooLarge
 from meshfold_core.graph import Graph
@@ -31,8 +32,7 @@ TAP_EVENTS_MAX: Final = 262_144
 OPEN_BYTES_MAX: Final = 3 * 1024
 
 
-@dataclass(frozen=True, slots=True)
-class _JoinedBatch:
+class _JoinedBatch(msgspec.Struct, frozen=True):
     first_seq: int
     last_seq: int
     count: int

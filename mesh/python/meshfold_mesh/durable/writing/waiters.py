@@ -7,7 +7,8 @@ timer per call would slow down single events.
 import asyncio
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, TransportTimeout
@@ -17,8 +18,7 @@ from meshfold_mesh.live.base import Level
 __all__ = ("Waiter", "Waiters")
 
 
-@dataclass(slots=True, eq=False)
-class Waiter:
+class Waiter(msgspec.Struct, eq=False):
     """A call of `reached`."""
 
     level: Level

@@ -2,7 +2,6 @@
 
 import hashlib
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -34,8 +33,7 @@ def is_bounded(max_age_ns: int | None) -> bool:
     return max_age_ns is not None and max_age_ns != UNBOUNDED_NS
 
 
-@dataclass(slots=True)
-class BatchWriter:
+class BatchWriter(msgspec.Struct):
     """The writer of the next batches."""
 
     #: 0 for `publish`
@@ -45,11 +43,11 @@ class BatchWriter:
     #: whether all its events in this run have the time of this node's clock
     is_stamped: bool = True
     #: by the sequence number of an event: its partition
-    partitions: dict[int, int] = field(default_factory=dict[int, int])
+    partitions: dict[int, int] = msgspec.field(default_factory=dict[int, int])
     #: the sequence numbers of the events that do not advance the watermarks of their origins
-    held: set[int] = field(default_factory=set[int])
+    held: set[int] = msgspec.field(default_factory=set[int])
     #: by the sequence number of an event: its entry in `EntryHeader.offsets`
-    offsets: dict[int, bytes] = field(default_factory=dict[int, bytes])
+    offsets: dict[int, bytes] = msgspec.field(default_factory=dict[int, bytes])
     #: see `Source.replays`, and whether its readings have had a `position`
     replays: bool = False
     has_positions: bool = False
@@ -86,8 +84,7 @@ async def load_writers(store: LocalStore, outbox: str) -> SavedWriters:
     return _WRITERS.decode(value) if value else SavedWriters()
 
 
-@dataclass(slots=True)
-class WriterClock:
+class WriterClock(msgspec.Struct):
     """A writer that has had events, in this run or in an earlier one."""
 
     schedule: ReportSchedule

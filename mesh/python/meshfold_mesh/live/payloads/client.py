@@ -6,9 +6,10 @@ import contextlib
 import math
 import threading
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
 
 from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.concurrency.blocking import reject_in_loop
@@ -65,8 +66,7 @@ class _Outage(NamedTuple):
     at_ms: int
 
 
-@dataclass(slots=True)
-class _Transfer:
+class _Transfer(msgspec.Struct):
     """The fetches of one reader for one payload."""
 
     location: PayloadLocation

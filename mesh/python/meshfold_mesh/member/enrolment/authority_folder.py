@@ -94,8 +94,7 @@ _KEYS: Final = Codec("authority.broker_keys", BrokerKeys)
 _ACCOUNTS: Final = Codec("authority.broker_accounts", dict[str, str], "json")
 
 
-@dataclass(frozen=True, slots=True)
-class RootLock:
+class RootLock(msgspec.Struct, frozen=True):
     """The secret that encrypts the root key. Its repr is redacted."""
 
     passphrase: bytes | None = None

@@ -14,7 +14,6 @@ authority/                    only at a voter: its issuer
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -70,8 +69,7 @@ class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 MEMBER_FILE: Final = Codec("node.member", MemberFile, "json")
 
 
-@dataclass(frozen=True)
-class MemberFolder:
+class MemberFolder(msgspec.Struct, frozen=True):
     """The folder of a joined node. Implements `EnrolmentStore`."""
 
     path: Path

@@ -6,8 +6,9 @@ state route is shared, in either order.
 
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.graph import Graph
@@ -23,11 +24,10 @@ if TYPE_CHECKING:
 __all__ = ("NodeDevices",)
 
 
-@dataclass(slots=True, eq=False)
-class _Device:
+class _Device(msgspec.Struct, eq=False):
     graph: Graph
     shadow: Shadow[Any, Any]
-    runners: list[DeviceRunner] = field(default_factory=list["DeviceRunner"])
+    runners: list[DeviceRunner] = msgspec.field(default_factory=list["DeviceRunner"])
     publisher: StatePublisher | None = None
 
 

@@ -1,12 +1,13 @@
 """`DeviceParts`: the components of a connected node that its devices need."""
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from meshfold_mesh.durable.lazy_log import LazyLog
-from meshfold_mesh.live.bridges import Bridges
-from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.member.trust import MeshTrust
+if TYPE_CHECKING:
+    from meshfold_mesh.durable.lazy_log import LazyLog
+    from meshfold_mesh.live.bridges import Bridges
+    from meshfold_mesh.member.policy_sync import PolicySync
+    from meshfold_mesh.member.this_node import ThisNode
+    from meshfold_mesh.member.trust import MeshTrust
 
 __all__ = ("DeviceParts",)
 

@@ -12,8 +12,8 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.live import OutgoingBridge
 from meshfold_mesh.live.bridges import Bridges, RouteReader
+from meshfold_mesh.live.outgoing import OutgoingBridge
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust

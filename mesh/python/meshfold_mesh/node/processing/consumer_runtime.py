@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.graph import Graph
+from meshfold_core.imports import without_collections
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
@@ -77,9 +78,10 @@ class ConsumerRuntime:
         return self._consumers
 
     def _create_consumers(self) -> ConsumerRegistry:
-        from meshfold_mesh.consumers.fair_scheduler import FairScheduler
-        from meshfold_mesh.consumers.registry import ConsumerRegistry
-        from meshfold_mesh.consumers.task_consumer import ConsumerHost
+        with without_collections():
+            from meshfold_mesh.consumers.fair_scheduler import FairScheduler
+            from meshfold_mesh.consumers.registry import ConsumerRegistry
+            from meshfold_mesh.consumers.task_consumer import ConsumerHost
 
         host = ConsumerHost(
             self._me,

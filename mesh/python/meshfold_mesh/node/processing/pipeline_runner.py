@@ -21,13 +21,9 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.consumer import Consumer
-from meshfold_mesh.durable.lazy_log import LazyLog
-from meshfold_mesh.live import Bridge, OutgoingBridge
-from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.live import Bridge
 from meshfold_mesh.node.devices.pipeline_outputs import require_own_devices
 from meshfold_mesh.node.failure_log import FailureLog
-from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.node.processing.live_pipeline import LiveDefinition, LivePipeline
 from meshfold_native import push_events
 
@@ -35,9 +31,13 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold_mesh.consumers.task_consumer import TaskConsumer
+    from meshfold_mesh.durable.lazy_log import LazyLog
     from meshfold_mesh.durable.options import ReadOptions
     from meshfold_mesh.durable.subscriptions.graph_reader import GraphReader
+    from meshfold_mesh.member.this_node import ThisNode
+    from meshfold_mesh.member.trust import MeshTrust
     from meshfold_mesh.node.declaration_check import DeclarationCheck
+    from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 
 __all__ = ("PipelineRunner", "is_private", "withhold_retained")
 
@@ -55,6 +55,8 @@ def withhold_retained(share: Bridge) -> None:
 
     An actor that restarts would otherwise process them a second time.
     """
+    from meshfold_mesh.live.outgoing import OutgoingBridge
+
     if isinstance(share, OutgoingBridge):
         share.withhold_retained()
 

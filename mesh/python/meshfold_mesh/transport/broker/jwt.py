@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 __all__ = (
@@ -37,8 +38,7 @@ SCOPE_ID: Final = "{{tag(id)}}"
 _PREFIXES: Final = {"operator": 14 << 3, "account": 0, "user": 20 << 3}
 
 
-@dataclass(frozen=True, slots=True)
-class Permissions:
+class Permissions(msgspec.Struct, frozen=True):
     """The subjects that a login may publish and subscribe."""
 
     pub: tuple[str, ...]
