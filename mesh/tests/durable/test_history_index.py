@@ -19,6 +19,7 @@ from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.mesh import Reply
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.durable import ranges
+from meshfold_mesh.durable.client import range_reader
 from meshfold_mesh.durable.client.entry_readers import EntryReaders
 from meshfold_mesh.durable.history import index
 from meshfold_mesh.durable.reading.latest_table import LatestValue
@@ -355,6 +356,32 @@ async def test_a_query_does_not_scan_between_the_runs_of_a_writer(
         past = await lab.history(NOTES, since=10)
     assert (len(past), past.gaps) == (1, ())
     assert consumers.call_count == 2, "one for the summaries, and one for the current run"
+
+
+async def test_the_blocks_of_a_slow_route_do_not_grow(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(indexer, "GROWTH", 1)
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    for hour in range(15):
+        await store(plant, hour * HOUR_NS, ["a"], 70_000)
+    await simulated_mesh.advance(1)
+    past, size_bytes = await fetched(simulated_mesh, lab.history(NOTES, since=5 * HOUR_NS, until=6 * HOUR_NS))
+    assert (len(past), past.gaps) == (1, ())
+    assert size_bytes < 4 * 70_000, "a block of two entries, and the last entry"
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+async def test_a_page_fetches_the_entries_without_a_summary_once_unless_they_are_large(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, is_kept: bool
+) -> None:
+    monkeypatch.setattr(range_reader, "TAIL_BYTES_MAX", 150_000 if is_kept else 50_000)
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    for time in range(5):
+        await store(plant, time, ["a"], 20_000)
+    page, size_bytes = await fetched(simulated_mesh, lab.history(NOTES, limit=10))
+    assert ([event.time for event in page], page.gaps, page.cursor) == ([0, 1, 2, 3, 4], (), None)
+    assert size_bytes // 100_000 == (1 if is_kept else 2)
 
 
 async def test_the_latest_value_of_one_key_keeps_no_others(simulated_mesh: SimulatedMesh) -> None:

@@ -14,7 +14,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.durable.client.jetstream import JetStream
 from meshfold_mesh.durable.client.puller import Downlink
-from meshfold_mesh.durable.client.range_reader import RangeReader
+from meshfold_mesh.durable.client.range_reader import KeptTail, RangeReader
 from meshfold_mesh.durable.client.route_states import RouteStates
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.client.writers import Writers
@@ -118,6 +118,7 @@ class EntryReaders:
         generation: str,
         index: IndexPart | None = None,
         accepts: Callable[[StreamMessage], bool] | None = None,
+        tail: KeptTail | None = None,
     ) -> RangeReader:
         """Return a reader of a route's entries, or of a part of its index, in some ranges of the stream.
 
@@ -146,6 +147,7 @@ class EntryReaders:
             release=lambda inbox: self._scope.spawn("releasing a consumer", release(inbox)),
             ranges=ranges,
             accepts=accepts,
+            tail=tail,
         )
 
     async def _create_consumer(self, query: FollowRoutes) -> FollowResponse:

@@ -2,20 +2,46 @@
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final
 
 from msgspec import structs
 
 from meshfold_core.model.problems import Problems
+from meshfold_mesh.durable.client.consumer_buffer import ConsumerBuffer
 from meshfold_mesh.durable.client.entry_reader import EntryReader
 from meshfold_mesh.durable.client.jetstream import JetStream
 from meshfold_mesh.durable.client.puller import Downlink
 from meshfold_mesh.durable.client.stream_message import StreamMessage
-from meshfold_mesh.durable.ranges import SeqRange
+from meshfold_mesh.durable.ranges import END, SeqRange
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 
-__all__ = ("RangeReader",)
+__all__ = ("KeptTail", "RangeReader")
+
+#: A larger tail is fetched again.
+TAIL_BYTES_MAX: Final = 2 * 1024 * 1024
+
+
+class KeptTail:
+    """What one reader has fetched up to the end of the stream, for the next reader of the same query."""
+
+    def __init__(self) -> None:
+        #: where they begin. `END` if they are not kept
+        self.first_seq = END
+        self.messages: list[StreamMessage] = []
+        self._size_bytes = 0
+        #: the response that created their consumer, once they are complete
+        self.following: FollowResponse | None = None
+
+    def add(self, messages: list[StreamMessage]) -> None:
+        """Add the next messages of the first reader."""
+        messages = [message for message in messages if message.seq >= self.first_seq]
+        self.messages += messages
+        self._size_bytes += sum(len(message.data) + message.headers_bytes + 256 for message in messages)
+        if self._size_bytes > TAIL_BYTES_MAX:
+            self.first_seq = END
+            self.messages.clear()
 
 
 class RangeReader(EntryReader):
@@ -25,6 +51,7 @@ class RangeReader(EntryReader):
     :param release: deletes the pull consumer of a token in the background
     :param ranges: sorted and disjoint
     :param accepts: `poll` skips the messages for which it returns False
+    :param tail: gets the messages of a range without an end, or provides them if it is complete
     """
 
     def __init__(
@@ -39,6 +66,7 @@ class RangeReader(EntryReader):
         release: Callable[[str], object],
         ranges: Sequence[SeqRange],
         accepts: Callable[[StreamMessage], bool] | None,
+        tail: KeptTail | None = None,
     ) -> None:
         super().__init__(
             me, connection, problems, jetstream, self._follow_range, StreamOffset(), downlink=downlink
@@ -54,11 +82,25 @@ class RangeReader(EntryReader):
         #: The number of messages that it has taken, including skipped ones.
         self.taken = 0
         self.caught_up = not ranges
+        self._tail = tail
+        if tail is not None and tail.following is None and ranges and ranges[-1][1] == END:
+            tail.first_seq = ranges[-1][0]
 
     @property
     def last_seq(self) -> int:
         """The end of the current range."""
         return self._ranges[0][1]
+
+    async def _new_consumer(self, after: StreamOffset) -> ConsumerBuffer:
+        first = max(self._ranges[0][0], after.seq + 1)
+        if (tail := self._tail) is None or tail.following is None or first < tail.first_seq:
+            return await super()._new_consumer(after)
+        messages = [message for message in tail.messages if first <= message.seq <= self.last_seq]
+        self._left, self._end_seq = len(messages), 0
+        following = structs.replace(tail.following, backlog=len(messages))
+        consumer = ConsumerBuffer(following, after, self._jetstream.outages, int, windowed=False)
+        consumer.queue += messages
+        return consumer
 
     async def _follow_range(self, inbox: str, after: StreamOffset) -> FollowResponse:
         first = max(self._ranges[0][0], after.seq + 1)
@@ -87,7 +129,10 @@ class RangeReader(EntryReader):
         self.taken += count
         if self._left:
             self._left = max(0, self._left - count)
-        return super().take(count)
+        messages = super().take(count)
+        if self._tail is not None and self._tail.following is None:
+            self._tail.add(messages)
+        return messages
 
     async def poll(self) -> StreamMessage | None:
         """See `EntryReader.poll`."""
@@ -104,6 +149,8 @@ class RangeReader(EntryReader):
                 ranges.popleft()
             self._left = None
         self.caught_up = not ranges
+        if self.caught_up and self._tail is not None:
+            self._tail.following = self.following
         if message is None or not is_wanted or (self._accepts and not self._accepts(message)):
             return None
         return message

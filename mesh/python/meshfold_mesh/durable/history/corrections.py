@@ -4,10 +4,12 @@ A correction is stored after its first version, so a query that passes its event
 all corrections in advance. The index names the blocks that have any.
 """
 
+from dataclasses import replace
 from typing import Final
 
 from meshfold_core.errors import TooLarge
 from meshfold_core.model.versions import CurrentVersions
+from meshfold_mesh.durable.client.range_reader import KeptTail
 from meshfold_mesh.durable.history.index import RANGES_MAX, RouteIndex, ScanPlan
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
@@ -22,11 +24,16 @@ CORRECTIONS_MAX: Final = 1_000_000
 
 
 async def collect_corrections(
-    scanner: Scanner, index: RouteIndex, selection: Selection, ranges: list[SeqRange] | None = None
+    scanner: Scanner,
+    index: RouteIndex,
+    selection: Selection,
+    ranges: list[SeqRange] | None = None,
+    tail: KeptTail | None = None,
 ) -> tuple[CurrentVersions, list[SeqRange]]:
     """Return the selected corrections without their values, and the ranges of the stream that have them.
 
     :param ranges: those of an earlier call, to get the same corrections again
+    :param tail: gets the newest entries
     :raises TooLarge: if there are too many
     """
     versions = CurrentVersions()
@@ -42,7 +49,7 @@ async def collect_corrections(
     offset = ReaderOffset()
     read_seq = 0
     settings = ReaderSettings(payloads=False, selection=selection[:3])
-    async with scanner.read(index, plan, offset, settings) as batches:
+    async with scanner.read(index, replace(plan, tail=tail), offset, settings) as batches:
         async for batch in batches:
             with scanner.rejecting_malformed(batch):
                 if corrections := scanner.corrections(batch, selection):

@@ -18,6 +18,7 @@ from msgspec import structs
 from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.durable.client.range_reader import KeptTail
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.entry import EntryHeader, unpack
@@ -45,6 +46,8 @@ class ScanPlan:
 
     ranges: list[SeqRange]
     skipped: Mapping[_Writer, list[SeqRange]]
+    #: shared with another plan of the query, which reads the same newest entries
+    tail: KeptTail | None = None
 
     def up_to(self, seq: int) -> ScanPlan:
         """Return the plan without the entries after a number."""

@@ -7,6 +7,7 @@ stored before the first one, and no later ones, so that each reading appears onc
 from array import array
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from itertools import filterfalse
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from meshfold_core.history.gap import Gap
 from meshfold_core.model.event import Event
 from meshfold_core.model.versions import CORRECTIONS_LEVEL, CurrentVersions
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.durable.client.range_reader import KeptTail
 from meshfold_mesh.durable.history.corrections import collect_corrections
 from meshfold_mesh.durable.history.cursor import Cursor
 from meshfold_mesh.durable.history.index import RouteIndex, ScanPlan
@@ -87,8 +89,7 @@ class HistoryReader:
     async def _run(self, take: TakeEvents) -> list[Gap] | None:
         cursor = self._cursor
         index = await self._require_index()
-        if not self._is_raw:
-            await self._collect_corrections(index)
+        tail = None if self._is_raw else await self._collect_corrections(index)
         wanted = None
         plan = ScanPlan(cursor.ranges, {})
         if cursor.generation != index.generation:
@@ -99,7 +100,7 @@ class HistoryReader:
             cursor.newest_seq = index.newest_seq
             cursor.total = cursor.remaining
             cursor.provisional.last_seq = index.newest_seq
-        if plan.ranges and not await self._read(index, plan, take):
+        if plan.ranges and not await self._read(index, replace(plan, tail=tail), take):
             return None
         cursor.ranges = []
         if wanted is None:
@@ -132,14 +133,18 @@ class HistoryReader:
             )
         )
 
-    async def _collect_corrections(self, index: RouteIndex) -> None:
+    async def _collect_corrections(self, index: RouteIndex) -> KeptTail | None:
+        """Return the newest entries, if that has fetched them."""
         scanner = self._scanner
         cursor = self._cursor
-        if scanner.log.format_level >= CORRECTIONS_LEVEL or scanner.route.addr.site is not None:
-            ranges = cursor.corrections if cursor.generation == index.generation else None
-            self.versions, cursor.corrections = await collect_corrections(
-                scanner, index, self._selection, ranges
-            )
+        if scanner.log.format_level < CORRECTIONS_LEVEL and scanner.route.addr.site is None:
+            return None
+        ranges = cursor.corrections if cursor.generation == index.generation else None
+        tail = KeptTail()
+        self.versions, cursor.corrections = await collect_corrections(
+            scanner, index, self._selection, ranges, tail
+        )
+        return tail if tail.following else None
 
     async def _require_index(self) -> RouteIndex:
         text = self._scanner.route.text

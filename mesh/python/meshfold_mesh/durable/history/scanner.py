@@ -135,7 +135,9 @@ class Scanner:
                 settings.on_unreadable(route, header)
 
         accepts = plan.accepts if plan.skipped else None
-        entries = self.log.readers.ranges(index.route, plan.ranges, index.generation, accepts=accepts)
+        entries = self.log.readers.ranges(
+            index.route, plan.ranges, index.generation, accepts=accepts, tail=plan.tail
+        )
         batches = self.log.batches(
             entries, [index.route], offset, replace(settings, on_unreadable=on_unreadable)
         )

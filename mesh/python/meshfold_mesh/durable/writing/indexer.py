@@ -37,6 +37,8 @@ __all__ = ("BLOCK_BYTES_MAX", "GROWTH", "Indexer", "RouteIndexer")
 #: A block has this fraction of what the writer has stored since it started, up to a maximum.
 GROWTH: Final = 32
 BLOCK_BYTES_MAX: Final = 1024 * 1024
+#: It does not grow beyond this much event time, because a query reads whole blocks, and the incomplete one.
+BLOCK_SPAN_NS: Final = 600 * 10**9
 #: A block ends at this many event ranges.
 RANGES_MAX: Final = 256
 #: More keys than this are stored in a separate message.
@@ -152,11 +154,14 @@ class RouteIndexer:
     def _is_complete(self) -> bool:
         if (block := self._block) is None:
             return False
-        size_bytes = max(BLOCK_BYTES_MIN, self._total_bytes // GROWTH, GROWTH * HASH_BYTES * len(block.keys))
+        events = block.summary.events
+        may_grow = not events or abs(events[-1].last_ns - events[0].first_ns) < BLOCK_SPAN_NS
+        grown_bytes = self._total_bytes // GROWTH if may_grow else 0
+        size_bytes = max(BLOCK_BYTES_MIN, grown_bytes, GROWTH * HASH_BYTES * len(block.keys))
         # A query for one key reads one part of a snapshot.
         size_bytes_max = BLOCK_BYTES_MIN if block.summary.snapshot_keys else BLOCK_BYTES_MAX
         is_full = block.size_bytes >= (block.end_bytes or min(size_bytes, size_bytes_max))
-        return is_full or not block.is_valid or len(block.summary.events) >= RANGES_MAX
+        return is_full or not block.is_valid or len(events) >= RANGES_MAX
 
     def cut(self) -> None:
         """Begin a new block, so that queries can skip the present one as a whole. A small one continues."""
