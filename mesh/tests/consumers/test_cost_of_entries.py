@@ -51,7 +51,7 @@ async def handler(node: mf.Node, stop: asyncio.Event) -> None:
         pass
 
 
-@pytest.mark.parametrize(("app", "calls_max"), [(pipeline, 135), (handler, 160)])
+@pytest.mark.parametrize(("app", "calls_max"), [(pipeline, 75), (handler, 130)])
 async def test_an_entry_takes_few_calls_and_shares_its_signature_check(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, app: Any, calls_max: int
 ) -> None:
@@ -78,7 +78,7 @@ async def test_an_entry_takes_few_calls_and_shares_its_signature_check(
     with calls_on("worker") as calls:
         await mesh.advance(0.3)
     entries = DEVICES * ROUNDS
-    assert calls["Deduplicator.add"] >= entries
+    assert calls["Deduplicator.add_next"] + calls["Deduplicator.add"] >= entries
     assert sum(signatures) + calls["Opener.verify_stored"] <= entries / 4
     assert calls.total() / entries <= calls_max, calls.most_common(20)
 

@@ -98,7 +98,9 @@ async def read_all(office: mf.Node, *, join: bool, progress: bool) -> tuple[list
     async with log.follow([READINGS], offset, own=False, progress=progress) as reader:
         with patch.object(reader._broker._frames, "_reject", lambda reason, _: rejections.update([reason])):
             while not reader.caught_up:
-                if (batch := reader.take(join=join) or await reader.poll(join=join)) is not None:
+                if (
+                    batch := next(reader.arrived(join=join), None) or await reader.poll(join=join)
+                ) is not None:
                     read += contents(batch)
     return read, offset, rejections
 

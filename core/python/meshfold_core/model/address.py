@@ -15,7 +15,7 @@ import hashlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Final
 
 from meshfold_core.errors import WiringError
@@ -39,6 +39,8 @@ _USUAL_VARIANTS: Final = {"read": "meta", "write": "request", "query": "query_re
 #: The prefix of the stream name that any other route has at other sites. The start of its digest follows, in
 #: hex.
 _HASHED: Final = "_23"
+#: The reader of a fleet looks up a device for each batch.
+_device_of: Final = lru_cache(16_384)(placeholder_device)
 
 
 def check_site(name: str) -> str:
@@ -292,7 +294,7 @@ class Address:
 
         Returns None if `other` does not match, if this address has no placeholders, or if `other` has some.
         """
-        return placeholder_device(self.short, other.short) if self.placeholders else None
+        return _device_of(self.short, other.short) if self.placeholders else None
 
     def covers(self, other: Address) -> bool:
         """Return whether this address equals `other` or matches it through placeholders."""

@@ -5,6 +5,7 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
+from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.work_item import WorkItem
@@ -51,7 +52,7 @@ class BatchDecoder:
         self._needs_order = needs_order
         self._reject = refusals.reject
         self._routes = RouteFinder(inputs)
-        self._intakes = {route: Intake(route, refusals) for route in inputs}
+        self._intakes = {route.address: Intake(route, refusals) for route in inputs}
 
     async def decode(self, batch: Batch) -> DecodedBatch:
         """Return the events of a batch. It raises the errors of `DurableLog.state`.
@@ -85,11 +86,18 @@ class BatchDecoder:
         """
         try:
             return DecodedBatch(
-                self._converted(batch, self._intakes[self._routes.given(batch.route)], mismatch)
+                self._converted(batch, self._intakes[self._routes.given(batch.route).address], mismatch)
             )
         except DecodeError as error:
             self._reject("batch", batch.route.text)
             return DecodedBatch([], error.what)
+
+    def plain_events(self, given: Route[Any], batch: Batch) -> list[Event[Any]]:
+        """Return the events of a batch without findings, if it is new and ordinary. Otherwise nothing."""
+        if batch.seen or batch.is_refilled:
+            return []
+        events = self._intakes[given.address].plain_events(batch)
+        return events if _has_numbers(batch, events) else []
 
     def _converted(self, batch: Batch, intake: Intake, mismatch: SchemaMismatch | None) -> list[WorkItem]:
         route = batch.route
@@ -99,7 +107,7 @@ class BatchDecoder:
             events, invalid = intake.events(batch, cache_values=self._cache_values)
         else:
             events, invalid = intake.incompatible_events(batch, mismatch)
-        if [event.seq for event in events] != list(range(batch.first_seq + batch.seen, batch.last_seq + 1)):
+        if not _has_numbers(batch, events):
             raise DecodeError(
                 "the events of the batch do not match its frame header",
                 reason="batch",
@@ -116,6 +124,11 @@ class BatchDecoder:
             )
             for reason, run in groupby(events, lambda event: invalid.get(event.seq))
         ]
+
+
+def _has_numbers(batch: Batch, events: list[Event[Any]]) -> bool:
+    numbers = range(batch.first_seq + batch.seen, batch.first_seq + batch.count)
+    return [event.seq for event in events] == [*numbers]
 
 
 def _waiting_for_program(route: str, why: str) -> SchemaMismatch:

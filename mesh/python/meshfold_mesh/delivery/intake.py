@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from meshfold_core.errors import MeshfoldError, SchemaMismatch
+from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch
 from meshfold_core.links.inlet import Inlet, InletReceipt
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.event import Event
@@ -113,6 +113,22 @@ class Intake:
         if reasons:
             self._refusals.reject_values(batch.sender, batch.route.text)
         return ValidatedEvents(events[batch.seen :], reasons)
+
+    def plain_events(self, batch: Batch) -> list[Event[Any]]:
+        """Return all events of a batch if they are valid first versions that need no conversion or taint.
+
+        Otherwise return nothing, and report nothing. The caller has checked the findings.
+        """
+        route, meta, payload = self.route, batch.meta, batch.payload
+        if payload is None or batch.schema_id != route.schema.id or Reference.may_be_in(meta):
+            return []
+        device = route.addr.device_of(batch.route.addr)
+        own = route if device is None else batch.route
+        try:
+            events = batch_events(own, meta, payload, batch.producer, batch.incarnation, self.taints, device)
+        except DecodeError:
+            return []
+        return [] if correction_indices(events, True) or invalid_payloads(route, payload) else events
 
     def select(self, batch: Batch, indices: Sequence[int]) -> ValidatedEvents:
         """Return the events at some ascending indices. It raises the errors of `payloads`.

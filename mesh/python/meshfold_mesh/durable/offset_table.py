@@ -14,6 +14,10 @@ __all__ = ("OffsetTable", "TableVersion", "changed_keys", "keys_by_prefix", "ver
 #: The journal is discarded when it is this much longer than four times the table.
 JOURNAL_EXTRA: Final = 1024
 
+# A reader changes three tables for each entry, and `super` would double the cost.
+_set_item: Final = dict[Any, Any].__setitem__
+_pop: Final = dict[Any, Any].pop
+
 
 class TableVersion(NamedTuple):
     """The content of a table at one moment."""
@@ -47,7 +51,7 @@ class OffsetTable[K: bytes | str, V](dict[K, V]):
         if self._indexes and key not in self:
             for length, index in self._indexes.items():
                 index.setdefault(key[:length], {})[key] = None
-        super().__setitem__(key, value)
+        _set_item(self, key, value)
         self._record(key)
 
     def __delitem__(self, key: K) -> None:
@@ -60,11 +64,20 @@ class OffsetTable[K: bytes | str, V](dict[K, V]):
 
     def move_to_end(self, key: K) -> None:
         """Make a key the newest one, and record that its value changes."""
-        super().__setitem__(key, super().pop(key))
+        _set_item(self, key, _pop(self, key))
         self._record(key)
         for length, index in self._indexes.items():
             keys = index[key[:length]]
             keys[key] = keys.pop(key)
+
+    def put_last(self, entries: Mapping[K, V]) -> None:
+        """Set entries, and make them the newest ones."""
+        for key, value in entries.items():
+            if key in self:
+                _set_item(self, key, value)
+                self.move_to_end(key)
+            else:
+                self[key] = value
 
     # The following methods of `dict` would bypass the two above.
 

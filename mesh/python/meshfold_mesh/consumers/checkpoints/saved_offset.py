@@ -125,10 +125,10 @@ class SavedOffset:
         for name in TABLES:
             table = getattr(self.offset, name)
             changed = getattr(change.offset, name)
-            # The most recently seen entries are at the end.
-            for key in (*change.removed.get(name, ()), *changed):
+            for key in change.removed.get(name, ()):
                 table.pop(key, None)
-            table.update(changed)
+            # The most recently seen entries are at the end.
+            table.put_last(changed)
             setattr(change.offset, name, table)
         self.offset = change.offset
 

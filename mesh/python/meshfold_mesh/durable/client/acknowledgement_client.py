@@ -44,10 +44,10 @@ class AcknowledgementClient:
         self._pauses: BoundedDict[tuple[str, bytes], tuple[bytes, float]] = BoundedDict(PAUSES_MAX)
         self._resumes = 0
 
-    def is_paused(self, address: str, producer: bytes, incarnation: bytes) -> bool:
-        """Return whether a producer currently wants no `read` and `processed` acknowledgements."""
+    def paused_s(self, address: str, producer: bytes, incarnation: bytes) -> float:
+        """Return for how long a producer wants no `read` and `processed` acknowledgements, or 0."""
         paused_by, until_ms = self._pauses.get((address, producer), (b"", 0))
-        return paused_by == incarnation and self._me.clock.mono_ms() < until_ms
+        return max(0.0, (until_ms - self._me.clock.mono_ms()) / 1000) if paused_by == incarnation else 0.0
 
     async def send(self, producer: bytes, request: AcknowledgeRequest) -> AcknowledgeResponse:
         """Send an acknowledgement. Nothing happens if the producer is not a node.

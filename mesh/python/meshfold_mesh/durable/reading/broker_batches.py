@@ -6,7 +6,7 @@ Old and new entries come from the same JetStream consumer, so there is no switch
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from meshfold_core.errors import FrameRejected
@@ -28,6 +28,7 @@ from meshfold_mesh.durable.entry import (
     has_gaps,
     is_from_voter,
     is_progress,
+    is_replaceable,
     is_retirement,
     is_snapshot,
 )
@@ -255,6 +256,7 @@ class BrokerBatches:
             if self.has_new_consumer() or self._lost.is_active or not self.entries.is_ready:
                 await self._check_end()
                 return None
+        self._ahead.check_revision()
         if (batch := self._take_next_events(join=join and not self._lost.is_pending)) is not None:
             return batch
         batch = await self._frames.poll(self._take_next, wait=wait)
@@ -263,12 +265,16 @@ class BrokerBatches:
             await self._check_end()
         return batch
 
-    def take(self, *, join: bool) -> Batch | None:
-        """See `LogReader.take`."""
+    def arrived(self, *, join: bool) -> Iterator[Batch]:
+        """See `LogReader.arrived`."""
         self._check_consumer()
-        if self._expired or self._lost.is_active or (self._order is not None and self._has_held_frames):
-            return None
-        return self._take_next_events(join=join)
+        self._ahead.check_revision()
+        if self._expired or self._lost.is_active:
+            return
+        while self._order is None or not self._has_held_frames:
+            if (batch := self._take_next_events(join=join)) is None:
+                return
+            yield batch
 
     async def _take_held(self, order: HomeOrder) -> Batch | None:
         self._released += 1
@@ -298,19 +304,44 @@ class BrokerBatches:
         if (first := frames.next_entry) is None:
             return None
         if (events := self._ahead.next_events(first, frames.start, frames.upcoming, join=join)) is None:
+            return self._take_next_report(first)
+        writer, content, entry, ends, start, times = events
+        route, last = writer.route, writer.last
+        sender = writer.checked.header.sender_tag
+        if last.group and not self._groups.is_current(route.addr, sender, last.group, entry):
             return None
-        route, opened, description, group, entry, ends, start, times = events
-        if group and not self._groups.is_current(route.addr, opened.header.sender_tag, group, entry):
-            return None
-        batch = self._add(entry, route, opened, description)
+        batch = last.steady and self.deduplicator.add_next(entry, last.steady, content)
+        if batch is None:
+            batch = self._add(entry, route, writer.opened(content), last.description)
         if times:
             batch = events.with_times(batch)
         if self._lasting and not ends:
             self.missing.reach(route, first.seq)
         frames.pass_over(route, ends, start)
-        return self.missing.recover(batch) if batch and self._lasting else batch
+        is_missing = self._lasting and self.deduplicator.offset.unclaimed
+        return self.missing.recover(batch) if batch and is_missing else batch
+
+    def _take_next_report(self, entry: StreamMessage) -> Batch | None:
+        """Take the next frame if it is a routine progress report for which `_take` would not wait."""
+        frames = self._frames
+        if not self.progress or self._order is not None or self._copies:
+            return None
+        if (frame := frames.current) is None or not is_progress(frame.data):
+            return None
+        opened = self._ahead.content_of(entry, frames.start)
+        if opened is None or not is_replaceable(opened.header) or group_in(opened.meta):
+            return None
+        try:
+            if self.deduplicator.previous(frame.route, opened)[1]:
+                return None
+        except FrameRejected:
+            return None
+        batch = self._explained(self._add(entry, frame.route, opened, b""))
+        frames.finish_frame()
+        return batch
 
     async def _take_next(self, frame: StoredFrame) -> Batch | None:
+        self._ahead.check_revision()
         is_original = frame.crossing is not None
         opened = None if is_original else self._ahead.content_of(frame.entry, self._frames.start)
         return await self._take(frame, opened)

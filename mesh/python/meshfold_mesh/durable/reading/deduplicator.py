@@ -1,11 +1,11 @@
 """Turns decrypted frames into batches, drops duplicates, and advances an offset past them."""
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from meshfold_core.errors import FrameRejected
+from meshfold_core.errors import DecodeError, FrameRejected
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
 from meshfold_core.ports.invariants import register_invariants
@@ -24,6 +24,7 @@ from meshfold_mesh.delivery.reader_findings import ReaderFindings
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import (
     PROGRESS_SCHEMA,
+    REFILL_HEADER,
     SNAPSHOT_SCHEMA,
     EntryHeader,
     is_announcement,
@@ -42,12 +43,13 @@ from meshfold_mesh.durable.reading.missing_events import MissingEvents
 from meshfold_mesh.durable.reading.reader_settings import ReaderSettings
 from meshfold_mesh.member.enrolment.enrolment import Predecessors
 from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_native import batch_corrections
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
-from meshfold_security.frame import Flags
+from meshfold_security.frame import HLC, N_EVENTS, Flags
 from meshfold_security.stamps import NO_STAMP, Stamp
 
-__all__ = ("Deduplicator", "chunk_of")
+__all__ = ("Deduplicator", "SteadyWriter", "chunk_of")
 
 #: Entries for which the offset stays before a batch whose chunks are incomplete.
 CHUNK_ENTRIES_MAX: Final = 65_536
@@ -59,6 +61,19 @@ def chunk_of(route: Route[Any], opened: Opened) -> tuple[tuple[bytes, bytes, byt
     # The metadata of a chunk ends with the name of its batch.
     key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
     return key, Chunk(opened.meta, opened.payload or b"", bool(header.flags & Flags.LAST))
+
+
+class SteadyWriter(NamedTuple):
+    """What the batches of a node have in common while each states that it follows the previous one."""
+
+    #: one of them, without its sections
+    batch: Batch
+    source: SourceKey
+    name: str
+    #: see `ProducerPosition`
+    earlier_events: int
+    #: the bytes of the metadata section that precede the batch
+    envelope_bytes: int
 
 
 class Deduplicator:
@@ -130,7 +145,7 @@ class Deduplicator:
         self._entries_since_chunk += count
         if self._entries_since_chunk - count < CHUNK_ENTRIES_MAX <= self._entries_since_chunk:
             self._chunks = Reassembler()
-        self.finished = entry.stream_offset
+        self.finished = StreamOffset(entry.seq, entry.time_ns)
         if self._held_after is not None:
             ahead = self.offset.read_ahead
             if entry.seq > ahead.seq or entry.time_ns > ahead.time_ns:
@@ -312,6 +327,67 @@ class Deduplicator:
         seen.entry_seq = entry.seq
         seen.is_skipped = False
         return batch
+
+    def steady_writer(self, batch: Batch, opened: Opened) -> SteadyWriter | None:
+        """Return the argument of `add_next` for the frames that have the same envelope as this one."""
+        position = EntryHeader.unwrap(opened.meta)[0].position
+        keeps_states = self.settings.progress or self.settings.lasting
+        if position is None or position.incarnation or batch.seed or not keeps_states:
+            return None
+        return SteadyWriter(
+            replace(batch, meta=b"", payload=None, seen=0),
+            batch.source,
+            opened.sender.name,
+            position.earlier_events,
+            len(opened.meta) - len(batch.meta),
+        )
+
+    def add_next(
+        self, entry: StreamMessage, writer: SteadyWriter, content: tuple[bytes, bytes, bytes | None]
+    ) -> Batch | None:
+        """Return the result of `add` for a frame that directly follows the last numbers of its source.
+
+        Return None, and change nothing, if the frame has corrections or may have any findings.
+        """
+        like, source, name, earlier_events, envelope_bytes = writer
+        header, section, payload = content
+        offset = self.offset
+        seen = offset.sources[source]
+        meta = section[envelope_bytes:]
+        try:
+            if (
+                seen.snapshot_ms
+                or seen.is_skipped
+                or offset.evicted
+                or offset.ahead
+                or batch_corrections(meta)
+            ):
+                return None
+        except DecodeError:
+            return None
+        count = int.from_bytes(header[N_EVENTS])
+        hlc = Stamp(int.from_bytes(header[HLC]))
+        previous = seen.ranges[-1][1]
+        if hlc <= seen.last_hlc or not seen.first_hlc:
+            return None
+        batch = replace(
+            like,
+            seq=entry.seq,
+            first_seq=previous + 1,
+            count=count,
+            meta=meta,
+            payload=payload,
+            hlc=hlc,
+            stored_ns=entry.time_ns,
+            is_refilled=REFILL_HEADER in entry.headers,
+        )
+        if (states := self.gaps.check_next(producer_key_of(source), batch, name, earlier_events)) is None:
+            return None
+        findings = ReaderFindings(previous_seq=seen.entry_seq or 1, states=states)
+        offset.touch(source).add(previous + 1, previous + count)
+        seen.last_hlc = hlc
+        seen.entry_seq = entry.seq
+        return replace(batch, findings=findings)
 
     def _add_report(
         self, batch: Batch, opened: Opened, envelope: EntryHeader, *, has_overtaken: bool

@@ -149,7 +149,7 @@ class StoredFrames:
             self.start = 0
             self._was_read(frame)
             return None
-        self._finish_frame()
+        self.finish_frame()
         return result
 
     def reject(self, frame: StoredFrame, error: FrameRejected) -> None:
@@ -168,6 +168,11 @@ class StoredFrames:
         if not self._frames:
             return self.entries.first
         return self._frames[0].entry if self._frames[0].crossing is None else None
+
+    @property
+    def current(self) -> StoredFrame | None:
+        """The next frame, if `is_inside_entry`."""
+        return self._frames[0] if self._frames else None
 
     def upcoming(self) -> Iterable[StreamMessage]:
         """Return `next_entry`, and those that have arrived after it."""
@@ -190,9 +195,10 @@ class StoredFrames:
             self._unpack(self.entries.take(1)[0])
         while self.start < start:
             self._work += len(self._frames[0].data)
-            self._finish_frame()
+            self.finish_frame()
 
-    def _finish_frame(self) -> None:
+    def finish_frame(self) -> None:
+        """Record that `current` was read."""
         frame = self._frames.popleft()
         self.start += 4 + len(frame.data)
         if not self._frames:

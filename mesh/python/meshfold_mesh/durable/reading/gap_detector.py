@@ -227,6 +227,40 @@ class GapDetector:
         offset.set_producer(key, after)
         return replace(batch, findings=replace(findings, states=(before, after)))
 
+    def check_next(
+        self, key: ProducerKey, batch: Batch, signer: str, earlier_events: int
+    ) -> tuple[ProducerState, ProducerState] | None:
+        """Like `check`, for a batch of a node whose position is the event before it. Return its `states`.
+
+        Return None, and change nothing, if the batch may have other findings.
+        """
+        producers = self._offset.producers
+        before = producers.get(key, UNREAD)
+        seq = batch.first_seq - 1
+        events = earlier_events + seq + batch.count
+        if (
+            (before.incarnation, before.seq, before.events) != (batch.incarnation, seq, earlier_events + seq)
+            or before.skipped
+            or before.may_repeat
+            or (before.gaps and any(gap.awaited_until_ns or not gap.ends for gap in before.gaps))
+            or batch.sender in self._absent.confirmed
+            or events > EVENTS_MAX
+        ):
+            return None
+        after = producers[key] = ProducerState(
+            batch.sender,
+            batch.incarnation,
+            seq + batch.count,
+            batch.hlc,
+            batch.stored_ns,
+            before.gaps,
+            name=signer,
+            events=events,
+            is_counted=True,
+            missing=before.missing,
+        )
+        return before, after
+
     def _record_signer(self, key: ProducerKey, report: Batch, new: ProducerState) -> None:
         """Add a producer so that a retirement can end it, or update the group member that signs for it."""
         if (known := self._offset.producers.get(key)) is not None:

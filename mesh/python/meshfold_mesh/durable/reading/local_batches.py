@@ -303,9 +303,8 @@ class LocalBatches:
         self._opener.require(action, route)
         if join and reader is self._last and (events := self._next_events(reader)) is not None:
             frames = (entry.data[4:] for entry, _ in events.ends)
-            batch = events.with_times(
-                self._add(events.entry, route, frames, events.opened, events.description)
-            )
+            opened, description = events.writer.opened(events.content), events.writer.last.description
+            batch = events.with_times(self._add(events.entry, route, frames, opened, description))
             for _ in events.ends:
                 self._entries.popleft()
                 reader.advance()
@@ -428,6 +427,7 @@ class LocalBatches:
         entries = self._entries
         if not entries or entries[0].data != reader.queue[0].frames:
             entries = self._entries = deque(_upcoming(reader) if len(reader.queue) > 1 else ())
+        self._ahead.check_revision()
         return self._ahead.next_events(entries[0], 0, entries.__iter__, join=True) if entries else None
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ events than the reader has counted. Otherwise it reads from the broker again, fr
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any, Final, Self, final
 
 from meshfold_core.concurrency.scope import Scope
@@ -213,7 +213,7 @@ class MergedBatches:
         self._turns += 1
         if not self._turns % TURN_FRAMES:
             await asyncio.sleep(0)
-        elif (batch := self.take(join=join)) is not None:
+        elif (batch := next(self.arrived(join=join), None)) is not None:
             return batch
         was_caught_up = self.caught_up
         for may_wait in (True, False):
@@ -233,11 +233,11 @@ class MergedBatches:
             await wait_for_event(self._woken, pause_s)
         return None
 
-    def take(self, *, join: bool) -> Batch | None:
-        """See `LogReader.take`. With outboxes, only `poll` knows whose turn it is."""
+    def arrived(self, *, join: bool) -> Iterator[Batch]:
+        """See `LogReader.arrived`. With outboxes, only `poll` knows whose turn it is."""
         if self._may_write or self._own.has_outboxes or self._waiting.is_set() or self._has_waited:
-            return None
-        return self.broker.take(join=join)
+            return iter(())
+        return self.broker.arrived(join=join)
 
     def _backlog_s(self, written_ms: int) -> float:
         """Return how long a row still waits for older events of other nodes."""
@@ -401,12 +401,12 @@ class LogReader:
         """
         return await self._batches.poll(join=join)
 
-    def take(self, *, join: bool = False) -> Batch | None:
-        """Return the result of `poll` if that needs no waiting, because it continues the events of a writer.
+    def arrived(self, *, join: bool = False) -> Iterator[Batch]:
+        """Yield the results of `poll` while they need no waiting, because they continue a known writer.
 
-        Otherwise return None, and change nothing. It never gives other tasks a turn.
+        The caller may stop after any of them, and must not await anything in between.
         """
-        return self._batches.take(join=join)
+        return self._batches.arrived(join=join)
 
     def __aiter__(self) -> Self:
         return self

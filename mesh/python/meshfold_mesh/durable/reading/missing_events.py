@@ -287,13 +287,16 @@ class MissingEvents:
 
     def count(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
         """Record that an entry with this many events was read."""
-        self.reach(route, entry.seq)
         address = route.address
         offset = self._offset
-        if address not in self._listed and address in offset.first_keys:
-            # A match that has appeared since the consumer was created. A frame of it was valid.
-            offset.passed.setdefault(address, _NOTHING_PASSED)
+        state = self._states.get(address)
         passed = offset.passed.get(address)
+        if state is not None and (passed is None or passed.seq < state.expired_seq or offset.again):
+            self.reach(route, entry.seq)
+            passed = offset.passed.get(address)
+        if passed is None and address not in self._listed and address in offset.first_keys:
+            # A match that has appeared since the consumer was created. A frame of it was valid.
+            passed = offset.passed[address] = _NOTHING_PASSED
         if passed is not None and entry.seq > passed.seq:
             passed = replace(passed, seq=entry.seq, events=passed.events + events, time_ns=entry.time_ns)
             offset.passed[address] = passed
@@ -302,10 +305,10 @@ class MissingEvents:
             # The voters have lost them too, or they would count anew.
             del offset.passed[address]
             passed = None
-        state = self._states.get(address)
         if (
             state is not None
-            and entry.stream_offset == state.newest
+            and entry.seq == state.newest.seq
+            and entry.time_ns == state.newest.time_ns
             and (passed is None or passed.seq == entry.seq)
         ):
             if passed is not None and address in self._overtaken:

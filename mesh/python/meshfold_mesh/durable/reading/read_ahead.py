@@ -21,7 +21,7 @@ from meshfold_mesh.base.producer_keys import SourceKey
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.client.stream_message import StreamMessage
 from meshfold_mesh.durable.entry import constant_part, group_in
-from meshfold_mesh.durable.reading.deduplicator import Deduplicator
+from meshfold_mesh.durable.reading.deduplicator import Deduplicator, SteadyWriter
 from meshfold_mesh.durable.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.durable.reading.frames import StoredFrame
 from meshfold_native import OpenedFrames, WriterKeys
@@ -44,7 +44,9 @@ class _LastEvents(NamedTuple):
     #: the tags of the route, the producer and its incarnation
     ids: tuple[bytes, bytes, bytes]
     description: bytes
+    #: the producer group that they name, or nothing
     group: bytes
+    steady: SteadyWriter | None
 
 
 @dataclass(slots=True, eq=False)
@@ -62,15 +64,17 @@ class _Writer:
     #: `StoredFrameOpener.revision` when the keys were looked up
     revision: object = None
 
+    def opened(self, content: tuple[bytes, bytes, bytes | None]) -> Opened:
+        """Return a frame of this writer, given its header and its sections."""
+        return Opened(Header.parse(content[0]), self.checked.sender, content[1], content[2])
+
 
 class NextEvents(NamedTuple):
     """The events of the next frames, as if one frame had them."""
 
-    route: Route[Any]
-    opened: Opened
-    description: bytes
-    #: the producer group that they name, or nothing
-    group: bytes
+    writer: _Writer
+    #: the header, the metadata section and the payload
+    content: tuple[bytes, bytes, bytes | None]
     #: the entry of the last frame
     entry: StreamMessage
     #: the entries that end with one of the frames, each with its number of events
@@ -90,6 +94,7 @@ class ReadAhead:
 
     def __init__(self, opener: StoredFrameOpener, deduplicator: Deduplicator) -> None:
         self._opener = opener
+        self._deduplicator = deduplicator
         self._offset = deduplicator.offset
         self._selection = deduplicator.settings.selection
         #: by subject and tag
@@ -114,6 +119,7 @@ class ReadAhead:
             (frame.route.addr.tag, batch.producer, batch.incarnation),
             batch.description,
             group_in(envelope),
+            self._deduplicator.steady_writer(batch, opened),
         )
         writer = self._writers.get((subject, batch.sender))
         if writer is not None and writer.keys is not None and writer.keys.fits(frame.data):
@@ -128,11 +134,10 @@ class ReadAhead:
         self._frames = None
         self._writers.clear()
 
-    def _seek(self, entry: StreamMessage, start: int) -> _Writer | None:
-        """Return the writer of a frame if that is open. None is after a change of the policy or the keys."""
-        if self._frames is None or self._revision != self._opener.revision:
-            return None
-        return self._frames.seek(entry, start)
+    def check_revision(self) -> None:
+        """Discard the frames after a change of the policy or the keys. Call it after each wait."""
+        if self._revision != self._opener.revision:
+            self._frames = None
 
     def _open(self, entries: Iterable[StreamMessage], start: int) -> None:
         self._revision = self._opener.revision
@@ -161,11 +166,10 @@ class ReadAhead:
 
     def content_of(self, entry: StreamMessage, start: int) -> Opened | None:
         """Return the content of a frame if that is open. The frames before it are discarded."""
-        if (writer := self._seek(entry, start)) is None or self._frames is None:
+        if self._frames is None or (writer := self._frames.seek(entry, start)) is None:
             return None
-        if (content := self._frames.first()) is None:
-            return None
-        return Opened(Header.parse(content[0]), writer.checked.sender, *content[1:])
+        content = self._frames.first()
+        return content and writer.opened(content)
 
     def next_events(
         self, entry: StreamMessage, start: int, upcoming: Callable[[], Iterable[StreamMessage]], *, join: bool
@@ -175,17 +179,14 @@ class ReadAhead:
         :param upcoming: returns its entry and the following ones, which are opened unless the frame is open
         :param join: add the adjacent frames of that writer
         """
-        if (writer := self._seek(entry, start)) is None and self._writers:
+        writer = self._frames and self._frames.seek(entry, start)
+        if writer is None and self._writers:
             self._open(upcoming(), start)
-            writer = self._seek(entry, start)
+            writer = self._frames and self._frames.seek(entry, start)
         if writer is None or self._frames is None:
             return None
         last = writer.last
         if (seen := self._offset.sources.get(last.source)) is None:
             return None
         run = self._frames.run(last, seen.last + 1, last.ids if join and not self._offset.evicted else None)
-        if run is None:
-            return None
-        (header, meta, payload), *place = run
-        opened = tuple.__new__(Opened, (Header.parse(header), writer.checked.sender, meta, payload, False))
-        return tuple.__new__(NextEvents, (writer.route, opened, last.description, last.group, *place))
+        return run and tuple.__new__(NextEvents, (writer, *run))

@@ -10,7 +10,14 @@ from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.base.producer_keys import EARLIER_RUNS, TIMES, incarnation_of, producer_of, route_of
+from meshfold_mesh.base.producer_keys import (
+    EARLIER_RUNS,
+    TIMES,
+    SourceKey,
+    incarnation_of,
+    producer_of,
+    route_of,
+)
 from meshfold_mesh.durable.client.acknowledgement_client import PAUSE_S_MAX
 from meshfold_mesh.durable.durable_log import DurableLog
 from meshfold_mesh.durable.offset import SOURCES_MAX, ReaderOffset, SequenceRanges
@@ -77,14 +84,16 @@ class Acknowledger:
         #: the marks of the current round, and those of their producers that have begun to wait since
         self._marks: dict[_Producer, _Mark] = {}
         self._resumed: set[_Producer] = set()
+        #: the sources whose marks are not updated until a time of the event loop, because they are paused
+        self._paused: dict[SourceKey, float] = {}
         #: called when a producer begins to wait
         self.on_resume: Callable[[], object] = lambda: None
 
     @property
     def has_waiting_producer(self) -> bool:
         """Whether a producer may wait for the next acknowledgement."""
-        is_paused = self._log.acknowledgements.is_paused
-        return not all(is_paused(*producer, mark.incarnation) for producer, mark in self._marks.items())
+        paused_s = self._log.acknowledgements.paused_s
+        return not all(paused_s(*producer, mark.incarnation) for producer, mark in self._marks.items())
 
     def saved(self, *offsets: ReaderOffset, partitions: AcknowledgingPartitions | None = None) -> None:
         """Record that an offset is saved, or one for each of some partitions.
@@ -119,12 +128,12 @@ class Acknowledger:
 
     async def _flush(self) -> None:
         """Send the paused acknowledgements, because a producer that waits later cannot ask this reader."""
-        is_paused = self._log.acknowledgements.is_paused
+        paused_s = self._log.acknowledgements.paused_s
         self._reset()
         paused = [
             (producer, mark)
             for producer, mark in self._changed_marks().items()
-            if is_paused(*producer, mark.incarnation)
+            if paused_s(*producer, mark.incarnation)
         ]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_S):
@@ -138,7 +147,7 @@ class Acknowledger:
             self._was_saved.set()
 
     async def _run(self) -> None:
-        is_paused = self._log.acknowledgements.is_paused
+        paused_s = self._log.acknowledgements.paused_s
         now = asyncio.get_running_loop().time
         told: dict[_Producer, _Mark] = {}
         unanswered: list[_Producer] = []
@@ -164,8 +173,8 @@ class Acknowledger:
             while self._resumed:
                 told.pop(self._resumed.pop(), None)
             untold = [producer for producer in candidates if told.get(producer) != marks.get(producer)]
-            due = [producer for producer in untold if not is_paused(*producer, marks[producer].incarnation)]
-            idle_s = PAUSE_S_MAX if len(due) < len(untold) else idle_s
+            due = [producer for producer in untold if not paused_s(*producer, marks[producer].incarnation)]
+            idle_s = PAUSE_S_MAX if self._paused or len(due) < len(untold) else idle_s
             for start in range(0, len(due), AT_ONCE_MAX):
                 some = due[start : start + AT_ONCE_MAX]
                 answered = await all_of(self._notify(producer, marks[producer]) for producer in some)
@@ -179,6 +188,7 @@ class Acknowledger:
         """Treat all entries of the offsets as changed."""
         self._versions.clear()
         self._addresses.clear()
+        self._paused.clear()
 
     def _changed(self, name: str) -> dict[Any, None]:
         """Return the keys of a table that may have changed in any offset since the last call."""
@@ -198,18 +208,26 @@ class Acknowledger:
             addresses |= {route.tag: route.address for route in matches if route is not None}
         else:
             addresses[self._route.tag] = self._route.address
+        now_s = asyncio.get_running_loop().time()
+        resumed = {producer.tag for producer in self._resumed}
+        ended = [source for source in self._paused if producer_of(source) in resumed] if resumed else []
+        for source in ended:
+            del self._paused[source]
         sources = [
             source
-            for source in self._changed("sources")
-            if route_of(source) in addresses and producer_of(source) not in (TIMES, EARLIER_RUNS)
+            for source in dict.fromkeys(ended) | self._changed("sources")
+            if self._paused.get(source, now_s) <= now_s
+            and route_of(source) in addresses
+            and producer_of(source) not in (TIMES, EARLIER_RUNS)
         ]
         marks: dict[_Producer, _Mark] = {}
         for source in sources[-ACKNOWLEDGED_MAX * len(addresses) :]:
             numbers = [offset.sources.get(source, _NOTHING).gapless for offset in self._offsets]
             if seq := max(numbers) if self._partitions is None else min(numbers):
-                marks[_Producer(addresses[route_of(source)], producer_of(source))] = _Mark(
-                    incarnation_of(source), seq, self._partitions
-                )
+                producer = _Producer(addresses[route_of(source)], producer_of(source))
+                mark = marks[producer] = _Mark(incarnation_of(source), seq, self._partitions)
+                if paused_s := self._log.acknowledgements.paused_s(*producer, mark.incarnation):
+                    self._paused[source] = now_s + paused_s
         return marks
 
     async def _notify(self, producer: _Producer, mark: _Mark) -> bool:

@@ -1,9 +1,9 @@
 """`CurrentBatch`: a batch that a task has read, and has not finished."""
 
-from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from meshfold_core.model.event import Event
 from meshfold_mesh.consumers.work_item import WorkItem
@@ -14,15 +14,14 @@ from meshfold_mesh.protocol.store import StreamOffset
 __all__ = ("CurrentBatch",)
 
 
-@dataclass(slots=True, eq=False)
-class CurrentBatch:
+class CurrentBatch(Struct, eq=False):
     """A batch that was read, and is not done."""
 
     batch: Batch
     #: The stream offset before the batch was read.
     stream_offset: StreamOffset
     #: None until it is decoded
-    items: deque[WorkItem] | None = None
+    items: list[WorkItem] | None = None
     #: the task's part of its bytes
     size_bytes: int = 0
     #: when it was read, by the clock of the event loop, if it waits for earlier events

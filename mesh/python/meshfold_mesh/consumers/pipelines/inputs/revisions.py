@@ -56,6 +56,11 @@ class InputRevisions:
         """Whether the graph may still get revisions."""
         return bool(self.unknown or self._backlogs)
 
+    @property
+    def has_stored_corrections(self) -> bool:
+        """Whether a first version may have been replaced in the backlog."""
+        return any(self._backlogs.values())
+
     async def collect(self) -> None:
         """Collect those of one input, if the store can be reached. It is safe to cancel."""
         route = self.unknown[-1]

@@ -27,7 +27,7 @@ from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.consumers.batch_decoder import DecodedBatch
+from meshfold_mesh.consumers.batch_decoder import BatchDecoder, DecodedBatch
 from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold_mesh.consumers.dead_letter_accounts import DeadLetterAccounts
 from meshfold_mesh.consumers.dead_letters import TOO_LATE, DeadLetterRecord
@@ -51,6 +51,7 @@ from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncovered
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.reader_findings import NO_FINDINGS
 from meshfold_mesh.durable import LogReader, ReaderOffset
 from meshfold_mesh.durable.reading.unread_events import (
     RouteReport,
@@ -59,9 +60,9 @@ from meshfold_mesh.durable.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.supersessions import NEVER
-from meshfold_native import Gap, Report, limit_report
+from meshfold_native import Gap, Report, clear_recomputed, limit_report
 
-__all__ = ("TaskInputs",)
+__all__ = ("BATCHES_MAX", "EVENTS_MAX", "SPAN_NS", "TaskInputs")
 
 #: Seconds between two checks of a full dead-letter store.
 FULL_S: Final = 0.2
@@ -228,9 +229,7 @@ class TaskInputs(ABC):
             rewind = self._graph.replay.rewind
             if rewind is None or covered(rewind.passed, batch):
                 item = WorkItem([], action=partial(self._push_report, batch, b""))
-                self._batches.append(
-                    CurrentBatch(structs.replace(batch, count=0), stream_offset, deque([item]))
-                )
+                self._batches.append(CurrentBatch(structs.replace(batch, count=0), stream_offset, [item]))
             current.batch = batch.without_reader_reports()
         self._batches.append(current)
 
@@ -570,7 +569,7 @@ class TaskInputs(ABC):
             graph.counters[SKIPPED_BY_TIME] += count
             if count and graph.spec.reads_progress:
                 times_ns = [event.time for event in events if event.seq in omitted]
-                current.items = deque([self._skipped_item(batch, times_ns)])
+                current.items = [self._skipped_item(batch, times_ns)]
             graph.head.marks.add_inputs(events)
         else:
             omitted = self._not_passed(rewind, batch)
@@ -591,7 +590,7 @@ class TaskInputs(ABC):
             elif graph.dead.is_current(letter):
                 # It has failed in an earlier pass, and may have crashed the process.
                 gap = WorkItem([], action=partial(graph.push_gap, event))
-                current.items = deque([*(current.items or ()), gap])
+                current.items = [*(current.items or ()), gap]
                 yield event.seq
 
     def _not_passed(self, rewind: Rewind, batch: Batch) -> set[int]:
@@ -660,9 +659,41 @@ class TaskInputs(ABC):
         if decoded.error and graph.spec.reads_progress:
             report = Report().gap(Gap("dead_letter", None, graph.input_time(batch))).encode()
             self._push_all([RouteReport(batch.route, batch.producer, report)])
-        current.items = deque([*(current.items or ()), *items])
+        current.items = [*(current.items or ()), *items]
         if not current.items:
             self._finish(current)
+
+    @property
+    def _takes_all(self) -> bool:
+        """Whether `_begin` would pass on each first version as it is."""
+        graph = self._graph
+        is_selecting = graph.replay.rewind or graph.replay.backfill or graph.commands.skip_rules
+        has_unreadable = self.reader.unreadable != self._unreadable
+        return not (
+            is_selecting
+            or graph.head.marks.recomputed
+            or self.revisions.has_stored_corrections
+            or has_unreadable
+        )
+
+    def _add_plain(self, batch: Batch, stream_offset: StreamOffset, decoder: BatchDecoder) -> bool:
+        """While `_takes_all`, do what `_add` and `_begin` would with an ordinary batch. False for others."""
+        has_findings = structs.replace(batch.findings, previous_seq=0, states=None) != NO_FINDINGS
+        if has_findings or not batch.count or self._log.supersessions.superseded_ns(batch) < NEVER:
+            return False
+        route = self._routes.given(batch.route)
+        if not (events := decoder.plain_events(route, batch)) or clear_recomputed(events) is not None:
+            return False
+        self.revisions.end_backlog(batch.stored_ns)
+        self._graph.dead.remove_those_of(events)
+        accounts = self._accounts[route]
+        account = accounts.of(batch)
+        account.offered += batch.count
+        account.delivered += batch.count
+        accounts.rate.record(self._clock.mono_ns(), batch.count, None)
+        size_bytes = 1 + len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
+        self._batches.append(CurrentBatch(batch, stream_offset, [WorkItem(events)], size_bytes))
+        return True
 
     def count_skipped(self, count: int) -> None:
         """Count invalid events of the last work item that get no dead letter."""
@@ -722,10 +753,11 @@ class TaskInputs(ABC):
                 # The step has delivered this report before its next event.
                 self._finish(current)
                 continue
-            if count < items[0].size:
+            if count < (size := items[0].size):
                 items[0] = replace(items[0], events=items[0].events[count:])
                 return
-            count -= items.popleft().size
+            count -= size
+            del items[0]
             if not items:
                 self._finish(current)
 

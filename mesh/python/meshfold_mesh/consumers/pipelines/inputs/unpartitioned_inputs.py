@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-from collections import deque
 from collections.abc import Mapping
 from functools import partial
 from typing import Final
@@ -12,7 +11,7 @@ from meshfold_core.errors import MeshfoldError, SchemaMismatch
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.batch_decoder import BatchDecoder
 from meshfold_mesh.consumers.pipelines.inputs.current_batch import CurrentBatch
-from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
+from meshfold_mesh.consumers.pipelines.inputs.task_inputs import BATCHES_MAX, EVENTS_MAX, SPAN_NS, TaskInputs
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
@@ -144,26 +143,41 @@ class UnpartitionedInputs(TaskInputs):
 
     def _take_arrived(self) -> bool:
         reader = self._log_reader
+        offset = reader.offset
         batches = self._batches
         count = len(batches)
-        join = self._may_join
-        while not self._seeker:
-            stream_offset = reader.offset.stream_offset
-            if (batch := reader.take(join=join)) is None:
+        if self._seeker:
+            return False
+        takes_all = self._takes_all
+        until_ns = self._graph.input_time(batches[0].batch) + SPAN_NS
+        stream_offset = offset.stream_offset
+        for batch in reader.arrived(join=self._may_join):
+            if takes_all and self._add_plain(batch, stream_offset, self._decoder):
+                is_small = batch.count * len(batches) < EVENTS_MAX and len(batches) < BATCHES_MAX
+                is_open = is_small and self._graph.input_time(batch) < until_ns
+            else:
+                self._add(batch, stream_offset)
+                if batch.is_progress:
+                    self._begin_report(batches[-1])
+                else:
+                    with contextlib.suppress(SchemaMismatch):
+                        self._begin(batches[-1], self._decoder.decode_events(batch))
+                is_open = self._may_read_ahead()
+            if not is_open:
                 break
-            self._add(batch, stream_offset)
-            with contextlib.suppress(SchemaMismatch):
-                self._begin(batches[-1], self._decoder.decode_events(batch))
-            if not self._may_read_ahead():
-                break
+            stream_offset = offset.stream_offset
         return len(batches) > count
 
     async def _decode(self, current: CurrentBatch) -> None:
+        if current.batch.is_progress:
+            self._begin_report(current)
+        else:
+            self._begin(current, await self._decoder.decode(current.batch))
+
+    def _begin_report(self, current: CurrentBatch) -> None:
         batch = current.batch
-        if not batch.is_progress:
-            self._begin(current, await self._decoder.decode(batch))
-        elif self._is_replayed_report(batch):
+        if self._is_replayed_report(batch):
             push = partial(self._push_report, batch, batch.meta)
-            current.items = deque([WorkItem([], action=push, needs_checkpoint=False)])
+            current.items = [WorkItem([], action=push, needs_checkpoint=False)]
         else:
             self._finish(current)
