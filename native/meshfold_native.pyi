@@ -951,7 +951,11 @@ class Decoder:
 @final
 class RecordCodec:
     def __new__(
-        cls, exact: tuple[str, Any] | None, write: Callable[[Any], bytes], read: Callable[[bytes], Any]
+        cls,
+        exact: tuple[str, Any] | None,
+        write: Callable[[Any], bytes],
+        read: Callable[[bytes], Any],
+        flat: list[tuple[str, str, bool]] | None,
     ) -> Self: ...
 
 def format_level_of(graph: GraphBase) -> int: ...
@@ -1164,7 +1168,9 @@ def mark_unproven(meta: bytes) -> bytes: ...
 def envelope_columns(
     events: list[Event[Any]],
 ) -> tuple[bytes, tuple[bytes, bytes, bytes], tuple[bytes, bytes, bytes], tuple[bytes, bytes, bytes]]: ...
-def joined_payloads(events: list[Event[Any]], prefix: bytes, suffix: bytes) -> bytes | None: ...
+def field_columns(
+    events: list[Event[Any]], fields: list[tuple[str, str, bool]]
+) -> list[tuple[bytes, bytes, bytes]] | None: ...
 def widest_event(events: Iterable[Event[Any]]) -> tuple[Event[Any] | None, bool]: ...
 def join_batches(
     batches: list[tuple[bytes, bytes, int]], source: tuple[bytes, bytes, bytes], first_seq: int

@@ -307,6 +307,7 @@ AT = '"at":"2030-01-01T13:00:00+01:00"'
         f'{{"name":"\\u00e9\\ud83d\\ude8c\\n",{AT},"riders":null,"load":2.2250738585072011e-308}}',
         f'{{"name":"a",{AT},"undeclared":[1]}}',
         f'{{"name":"a","name":"b",{AT}}}',
+        f'{{"name":"",{AT},"riders":{-(2**63)},"load":1e300,"is_last":false}}',
     ],
 )
 def test_a_table_has_what_python_reads_from_the_json(payload: str, monkeypatch: pytest.MonkeyPatch) -> None:

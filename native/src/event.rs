@@ -29,25 +29,22 @@ pub(crate) struct Event {
 const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// Encode the 32 bytes of an id as lower-case base32 (RFC 4648 section 6, no padding).
-pub(crate) fn id_text(id: &EventId) -> String {
-    let mut raw = [0; 32];
+pub(crate) fn id_bytes(id: &EventId) -> [u8; 52] {
+    let mut raw = [0; 33];
     raw[..8].copy_from_slice(&id.producer);
     raw[8..16].copy_from_slice(&id.incarnation);
     raw[16..24].copy_from_slice(&id.route);
-    raw[24..].copy_from_slice(&id.seq.to_be_bytes());
-    let (mut bits, mut held) = (0u32, 0);
-    let mut text = String::with_capacity(52);
-    for byte in raw {
-        bits = bits << 8 | u32::from(byte);
-        held += 8;
-        while held >= 5 {
-            held -= 5;
-            text.push(char::from(BASE32[(bits >> held & 31) as usize]));
-        }
-        bits &= (1 << held) - 1;
-    }
-    text.push(char::from(BASE32[(bits << (5 - held) & 31) as usize]));
-    text
+    raw[24..32].copy_from_slice(&id.seq.to_be_bytes());
+    std::array::from_fn(|digit| {
+        let (at, skipped) = (5 * digit / 8, 5 * digit % 8);
+        let bits = u16::from_be_bytes([raw[at], raw[at + 1]]);
+        BASE32[usize::from(bits >> (11 - skipped) & 31)]
+    })
+}
+
+/// The same as text.
+pub(crate) fn id_text(id: &EventId) -> String {
+    String::from_utf8_lossy(&id_bytes(id)).into_owned()
 }
 
 pub(crate) fn taint_names(taints: u64) -> Vec<&'static str> {

@@ -7,29 +7,48 @@ use pyo3::exceptions::PyOverflowError;
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
-use crate::event::{Event, id_text};
+use crate::event::{Event, id_bytes};
+use crate::flat_records::{self, Cell, FlatField, Kind};
 
-/// A column of strings: the bitmap of those that are not null, their 32-bit offsets, and their bytes.
+/// An Arrow column: the bitmap of the rows that are not null, the 32-bit offsets of strings, and the values.
 #[derive(IntoPyObject)]
-pub(crate) struct Texts(Vec<u8>, Vec<u8>, Vec<u8>);
+pub(crate) struct Column(Vec<u8>, Vec<u8>, Vec<u8>);
 
-impl Texts {
-    fn new(rows: usize) -> Self {
-        let mut offsets = Vec::with_capacity(4 * (rows + 1));
-        offsets.extend(0i32.to_ne_bytes());
-        Self(vec![0; rows.div_ceil(8)], offsets, Vec::new())
+impl Column {
+    fn new(kind: Kind, rows: usize) -> Self {
+        let bitmap = vec![0; rows.div_ceil(8)];
+        match kind {
+            Kind::Boolean => Self(bitmap.clone(), Vec::new(), bitmap),
+            Kind::Integer | Kind::Number => Self(bitmap, Vec::new(), vec![0; 8 * rows]),
+            Kind::String => Self(bitmap, vec![0; 4 * (rows + 1)], Vec::new()),
+        }
     }
 
-    fn push(&mut self, text: Option<&str>) -> PyResult<()> {
-        let Self(valid, offsets, bytes) = self;
-        let row = offsets.len() / 4 - 1;
+    /// Set the next row to a string, or to null.
+    fn push_text(&mut self, row: usize, text: Option<&[u8]>) -> PyResult<()> {
+        let Self(valid, offsets, values) = self;
         if let Some(text) = text {
             valid[row / 8] |= 1 << (row % 8);
-            bytes.extend_from_slice(text.as_bytes());
+            values.extend_from_slice(text);
         }
-        let end = i32::try_from(bytes.len());
-        let end = end.map_err(|_| PyOverflowError::new_err("a column has more than 2 GiB"))?;
-        offsets.extend(end.to_ne_bytes());
+        if !offsets.is_empty() {
+            let end = i32::try_from(values.len());
+            let end = end.map_err(|_| PyOverflowError::new_err("a column has more than 2 GiB"))?;
+            offsets[4 * (row + 1)..][..4].copy_from_slice(&end.to_ne_bytes());
+        }
+        Ok(())
+    }
+
+    /// Set the next row to a cell of the column's type.
+    fn push(&mut self, row: usize, cell: &Cell<'_>) -> PyResult<()> {
+        match cell {
+            Cell::Missing | Cell::Null => return self.push_text(row, None),
+            Cell::Text(text) => return self.push_text(row, Some(text.as_bytes())),
+            Cell::Bool(flag) => self.2[row / 8] |= u8::from(*flag) << (row % 8),
+            Cell::Int(int) => self.2[8 * row..][..8].copy_from_slice(&int.to_ne_bytes()),
+            Cell::Float(float) => self.2[8 * row..][..8].copy_from_slice(&float.to_ne_bytes()),
+        }
+        self.0[row / 8] |= 1 << (row % 8);
         Ok(())
     }
 }
@@ -38,37 +57,45 @@ impl Texts {
 #[pyfunction]
 pub(crate) fn envelope_columns(
     events: &Bound<'_, PyList>,
-) -> PyResult<(Vec<u8>, Texts, Texts, Texts)> {
+) -> PyResult<(Vec<u8>, Column, Column, Column)> {
     let rows = events.len();
     let mut times = Vec::with_capacity(8 * rows);
-    let [mut devices, mut keys, mut ids] = [rows; 3].map(Texts::new);
-    for event in events {
+    let [mut devices, mut keys, mut ids] = [rows; 3].map(|rows| Column::new(Kind::String, rows));
+    for (row, event) in events.iter().enumerate() {
         let event = &event.cast::<Event>()?.get().inner;
         times.extend(event.time.to_ne_bytes());
-        devices.push(key::device(event.key.as_deref()))?;
-        keys.push(key::split(event.key.as_deref()).1)?;
-        ids.push(Some(&id_text(&event.id())))?;
+        let key = event.key.as_deref();
+        devices.push_text(row, key::device(key).map(str::as_bytes))?;
+        keys.push_text(row, key::split(key).1.map(str::as_bytes))?;
+        ids.push_text(row, Some(&id_bytes(&event.id())))?;
     }
     Ok((times, devices, keys, ids))
 }
 
-/// Return the JSON payloads of events, each between a prefix and a suffix. None if one of them has no payload.
+/// Return a column for each field of JSON payloads. None unless all are objects that have only these fields.
 #[pyfunction]
-pub(crate) fn joined_payloads(
-    events: &Bound<'_, PyList>,
-    prefix: &[u8],
-    suffix: &[u8],
-) -> PyResult<Option<Vec<u8>>> {
-    let mut joined = Vec::new();
-    for event in events {
-        let Some(payload) = &event.cast::<Event>()?.get().inner.payload else {
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+pub(crate) fn field_columns(
+    events: Vec<Bound<'_, Event>>,
+    fields: Vec<FlatField>,
+) -> PyResult<Option<Vec<Column>>> {
+    let new = |field: &FlatField| Column::new(field.1, events.len());
+    let mut columns: Vec<_> = fields.iter().map(new).collect();
+    let mut cells = Vec::new();
+    for (row, event) in events.iter().enumerate() {
+        let payload = event.get().inner.payload.as_deref();
+        let Some(()) = payload.and_then(|data| flat_records::read(&fields, data, &mut cells))
+        else {
             return Ok(None);
         };
-        for part in [prefix, &payload[..], suffix] {
-            joined.extend_from_slice(part);
+        for (column, cell) in columns.iter_mut().zip(&cells) {
+            column.push(row, cell)?;
         }
     }
-    Ok(Some(joined))
+    Ok(Some(columns))
 }
 
 /// Rank an event by the columns that it needs: those of provisional results, of windows, or of any derived event.

@@ -21,6 +21,7 @@ mod event_columns;
 mod event_lists;
 mod event_time;
 mod failures;
+mod flat_records;
 mod fork;
 mod format_level;
 mod fresh_context;
@@ -106,7 +107,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::event::Event;
     #[pymodule_export]
-    use crate::event_columns::{envelope_columns, joined_payloads, widest_event};
+    use crate::event_columns::{envelope_columns, field_columns, widest_event};
     #[pymodule_export]
     use crate::event_lists::{
         batch_events, clear_recomputed, expression_keys, guard_batch, join_batches, mark_unproven,

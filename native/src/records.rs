@@ -15,6 +15,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 use serde::Serialize;
 
+use crate::flat_records::{self, Cell, FlatField};
+
 /// Longer values are left to the schema, which knows their limit.
 const BYTES_MAX: usize = 1 << 20;
 const BYTES_USUAL: usize = 512;
@@ -187,15 +189,26 @@ pub(crate) struct RecordCodec {
     exact: Option<Exact>,
     write: Py<PyAny>,
     read: Py<PyAny>,
+    flat: Option<Vec<FlatField>>,
 }
 
 #[pymethods]
 impl RecordCodec {
-    /// `exact` is None if every value needs the checks of the schema.
+    /// `exact` is None if every value needs the checks of the schema. Any object with all the fields `flat` is valid.
     #[new]
-    fn new(exact: Option<&Bound<'_, PyAny>>, write: Py<PyAny>, read: Py<PyAny>) -> PyResult<Self> {
+    fn new(
+        exact: Option<&Bound<'_, PyAny>>,
+        write: Py<PyAny>,
+        read: Py<PyAny>,
+        flat: Option<Vec<FlatField>>,
+    ) -> PyResult<Self> {
         let exact = exact.map(Exact::parse).transpose()?;
-        Ok(Self { exact, write, read })
+        Ok(Self {
+            exact,
+            write,
+            read,
+            flat,
+        })
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
@@ -212,6 +225,16 @@ impl RecordCodec {
         let mut data = Vec::with_capacity(BYTES_USUAL);
         exact.write(value, &self.write, &mut data)?;
         (data.len() <= BYTES_MAX).then(|| Payload::copy(&data))
+    }
+
+    /// Return whether JSON is known to be valid without decoding it.
+    pub(crate) fn accepts(&self, data: &[u8]) -> bool {
+        let Some(fields) = self.flat.as_ref().filter(|_| data.len() <= BYTES_MAX) else {
+            return false;
+        };
+        let mut cells = Vec::new();
+        flat_records::read(fields, data, &mut cells).is_some()
+            && !cells.iter().any(|cell| matches!(cell, Cell::Missing))
     }
 
     /// Return the value of valid JSON. Raises only what no decoder catches, such as `KeyboardInterrupt`.

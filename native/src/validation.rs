@@ -47,7 +47,9 @@ impl<'a> Validator<'a> {
             Codec::Float | Codec::Int => bytes.len() == 8,
             Codec::Bool => matches!(bytes, [0 | 1]),
             Codec::Str => std::str::from_utf8(bytes).is_ok(),
-            Codec::Json => false,
+            Codec::Json => {
+                (self.route.records.as_ref()).is_some_and(|own| own.get().accepts(bytes))
+            }
             Codec::Foreign => self.by_size && self.valid_size == Some(bytes.len()),
         }
     }
@@ -109,7 +111,7 @@ pub(crate) fn invalid_events(
     for (index, event) in events.iter().enumerate() {
         let event = event.cast::<Event>()?.get();
         if let Some(bytes) = &event.inner.payload
-            && !validator.accepts(bytes)
+            && (keeps_values && r.codec == Codec::Json || !validator.accepts(bytes))
         {
             let decoded = if keeps_values {
                 event.value(py)

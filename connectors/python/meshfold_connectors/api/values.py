@@ -80,10 +80,15 @@ def to_json(schema: Schema[Any], data: bytes) -> Any:
     return schema.plain(schema.decode(data)) if schema.kind in _SCALARS else base64.b64encode(data).decode()
 
 
-def event_message(event: Event[Any]) -> messages.Event:
-    """Return an event as the API sends it."""
-    payload = event.payload
-    value = None if payload is None else to_json(event.route.schema, payload)
+def event_message(event: Event[Any], *, is_valid: bool = False) -> messages.Event:
+    """Return an event as the API sends it.
+
+    :param is_valid: whether its payload has passed validation, so that JSON is sent as it is
+    """
+    schema = event.route.schema
+    value = None
+    if (payload := event.payload) is not None:
+        value = msgspec.Raw(payload) if is_valid and schema.kind == "json" else to_json(schema, payload)
     return messages.Event(
         event.id,
         time_text(event.time),

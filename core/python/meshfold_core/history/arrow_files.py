@@ -58,7 +58,13 @@ class ParquetFile:
 
     def __init__(self, file: IO[bytes], layout: Layout) -> None:
         self._layout = layout
-        self._writer = pq.ParquetWriter(file, table_of(layout, []).schema, compression="zstd")
+        schema = table_of(layout, []).schema
+        # Times and ids do not repeat, so building their dictionaries would be wasted.
+        repeating = [name for name in schema.names if name not in (layout.time, layout.id)]
+        is_flat = not any(pa.types.is_nested(kind) for kind in schema.types)
+        self._writer = pq.ParquetWriter(
+            file, schema, compression="zstd", use_dictionary=repeating if is_flat else True
+        )
 
     def write(self, events: Sequence[Event[Any]]) -> None:
         """Add events."""

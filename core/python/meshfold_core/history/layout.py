@@ -17,7 +17,7 @@ from meshfold_core.model.results import BOUNDS, has_window, is_partial
 from meshfold_core.schema import Schema
 from meshfold_core.schema.json_codec import JsonCodec
 from meshfold_core.schema.json_shape import Shape, alternatives
-from meshfold_native import joined_payloads, widest_event
+from meshfold_native import widest_event
 
 __all__ = ("Layout", "choices", "record_fields", "sample_of")
 
@@ -83,7 +83,8 @@ class Layout:
         if schema.kind == "tensor":
             self.root = _shape_with_tensors(self.root)
         fields = self._record_fields()
-        self._is_record = bool(fields)
+        #: whether the columns are the fields of the value
+        self.is_record = bool(fields)
         self._has_warned = False
         #: the shape of each column of the value, in the normal form of JSON types
         self.fields = fields or {"value": self._value_shape()}
@@ -173,7 +174,7 @@ class Layout:
                 plain = self.schema.plain(event.value)
             case _:
                 plain = event.value
-        return [(plain or {}) if self._is_record else {"value": plain}]
+        return [(plain or {}) if self.is_record else {"value": plain}]
 
     def table_rows(self, event: Event[Any]) -> list[dict[str, Any]]:
         """Return `rows` for a table with fixed columns. The first field without a column is logged."""
@@ -196,7 +197,7 @@ class Layout:
         values: list[Any] = msgspec.json.decode(b"[%b]" % payloads)
         if len(values) != len(events):
             return None
-        if not self._is_record:
+        if not self.is_record:
             return {"value": values}
         records = [value or {} for value in values]
         if not self._has_warned and events:
@@ -211,12 +212,6 @@ class Layout:
         return [event for event, _ in rows], {
             name: [row.get(name) for _, row in rows] for name in self.fields
         }
-
-    def json_lines(self, events: list[Event[Any]]) -> bytes | None:
-        """Return the fields of each event as a JSON object, or None unless all have JSON values."""
-        if self.schema.kind != "json":
-            return None
-        return joined_payloads(events, *((b"", b"\n") if self._is_record else (b'{"value":', b"}\n")))
 
     def log_omitted(self, route: str, record: Mapping[str, Any], declared: Mapping[str, Any]) -> None:
         """Log a warning, once, if a record has a field that is not declared."""

@@ -21,12 +21,11 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.results import bounds_of, is_partial, marks_of
 from meshfold_core.schema.codec import CODEC_ERRORS, missing, one_line
 from meshfold_core.schema.json_shape import Shape
-from meshfold_native import envelope_columns
+from meshfold_native import envelope_columns, field_columns
 
 try:
     import pyarrow as pa
     import pyarrow.compute as pc
-    import pyarrow.json as arrow_json
 except ImportError:
     raise missing("pyarrow", "a table of events") from None
 
@@ -37,9 +36,8 @@ DEPTH_MAX: Final = 6
 #: The digits of a decimal column, and how many of them are behind the point.
 DECIMAL_DIGITS: Final = 38
 DECIMAL_PLACES: Final = 18
-#: The events that are converted at once, and the most bytes that Arrow's JSON reader takes.
+#: The events that are converted at once.
 CHUNK_EVENTS: Final = 16_384
-JSON_BYTES_MAX: Final = 2**30
 
 #: Called with each nested record and its declared fields.
 _OnRecord = Callable[[dict[str, Any], dict[str, Any]], None]
@@ -76,10 +74,10 @@ _FORMATS: Final = {
     "decimal": _Column(pa.decimal128(DECIMAL_DIGITS, DECIMAL_PLACES), _decimal),
     "base64": _Column(pa.binary(), base64.b64decode),
 }
-#: The type as which Arrow's JSON reader parses a column.
+#: The type that the values of a column have in JSON, if it is a scalar.
 _JSON_TYPES: Final = {
-    **{column: column.type for kind, column in _PLAIN.items() if kind != "bytes"},
-    **dict.fromkeys(_FORMATS.values(), pa.string()),
+    **{column: kind for kind, column in _PLAIN.items() if kind != "bytes"},
+    **dict.fromkeys(_FORMATS.values(), "string"),
 }
 _VERSION_TYPES: Final = {"replaces": pa.string(), "withdrawn": pa.bool_(), "version": pa.uint64()}
 _NESTING: Final = {"properties", "items", "additionalProperties"}
@@ -167,16 +165,19 @@ def in_time_order(layout: Layout, table: Any) -> Any | None:
     return None
 
 
+def _array(kind: str, rows: int, buffers: tuple[bytes, bytes, bytes]) -> Any:
+    valid, offsets, values = map(pa.py_buffer, buffers)
+    parts = [valid, offsets, values] if kind == "string" else [valid, values]
+    return pa.Array.from_buffers(_PLAIN[kind].type, rows, parts)
+
+
 def _chunk_of(layout: Layout, events: list[Event[Any]]) -> Any:
     of_rows = events
     if layout.schema.kind == "arrow":
         counts = zip(events, row_counts(layout, events), strict=True)
         of_rows = [event for event, count in counts for _ in range(count)]
     times, *texts = envelope_columns(of_rows)
-    devices, keys, ids = (
-        pa.Array.from_buffers(pa.string(), len(of_rows), list(map(pa.py_buffer, buffers)))
-        for buffers in texts
-    )
+    devices, keys, ids = (_array("string", len(of_rows), buffers) for buffers in texts)
     columns = {
         layout.time: pa.Array.from_buffers(_TIME, len(of_rows), [None, pa.py_buffer(times)]),
         layout.device: devices,
@@ -232,26 +233,18 @@ def _plain_fields(layout: Layout, events: list[Event[Any]]) -> dict[str, Any]:
 def _read_json(
     layout: Layout, events: list[Event[Any]], columns: dict[str, _Column]
 ) -> dict[str, Any] | None:
-    """Return the fields as Arrow's JSON reader parses them, with the text of those that have a format.
+    """Return the fields of JSON records, with the text of those that have a format.
 
     Return None for nested fields, and for values that are not exactly as declared.
     """
-    types = {name: _JSON_TYPES.get(column) for name, column in columns.items()}
-    if any(kind is None for kind in types.values()):
+    fields = [(name, _JSON_TYPES[column], True) for name, column in columns.items() if column in _JSON_TYPES]
+    if layout.schema.kind != "json" or not layout.is_record or len(fields) < len(columns):
         return None
-    if not (lines := layout.json_lines(events)) or len(lines) > JSON_BYTES_MAX:
+    if (buffers := field_columns(events, fields)) is None:
         return None
-    try:
-        table = arrow_json.read_json(
-            pa.BufferReader(lines),
-            arrow_json.ReadOptions(use_threads=False, block_size=len(lines) + 1),
-            arrow_json.ParseOptions(
-                pa.schema(types), newlines_in_values=True, unexpected_field_behavior="error"
-            ),
-        )
-    except pa.ArrowException:
-        return None
-    return dict(zip(types, table.columns, strict=True)) if len(table) == len(events) else None
+    return {
+        name: _array(kind, len(events), own) for (name, kind, _), own in zip(fields, buffers, strict=True)
+    }
 
 
 @contextlib.contextmanager

@@ -21,6 +21,7 @@ from meshfold_core.logs import get_logger
 from meshfold_core.model.event import Event
 from meshfold_core.model.results import has_window
 from meshfold_core.model.route import Route
+from meshfold_native import widest_event
 
 __all__ = ("HistoryWriter", "write_events")
 
@@ -123,7 +124,7 @@ class HistoryWriter:
                 fix="export the readings and the results as separate ranges of time, or use `History.save`",
                 item=str(self._path),
             )
-        if not self._layout.bounds:
+        if not self._layout.bounds and widest_event(events)[1]:
             self._without_bounds += sum(map(has_window, events))
         if self._rows is None:
             self._rows = self._format(self._file, self._layout)

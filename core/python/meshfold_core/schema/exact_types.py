@@ -13,10 +13,12 @@ from uuid import UUID
 
 from msgspec import inspect
 
-__all__ = ("Description", "exact_type")
+__all__ = ("Description", "FlatField", "exact_type", "flat_fields")
 
 #: A kind, and what that kind needs.
 Description: TypeAlias = tuple[str, Any]
+#: The name of a field in JSON, its type in JSON Schema, and whether it may be null.
+FlatField: TypeAlias = tuple[str, str, bool]
 
 #: Types that are nested more deeply, or that contain themselves, have no description.
 DEPTH_MAX: Final = 8
@@ -31,6 +33,12 @@ _LEAVES: Final[list[tuple[inspect.Type, Description]]] = [
     (inspect.DateType(), ("class", datetime.date)),
     (inspect.UUIDType(), ("class", UUID)),
 ]
+_SCALARS: Final[list[tuple[inspect.Type, str]]] = [
+    (inspect.IntType(), "integer"),
+    (inspect.FloatType(), "number"),
+    (inspect.StrType(), "string"),
+    (inspect.BoolType(), "boolean"),
+]
 
 
 class _NotExact(Exception):
@@ -43,6 +51,23 @@ def exact_type(declared: Any) -> Description | None:
         return _describe(inspect.type_info(declared), ())
     except _NotExact:
         return None
+
+
+def flat_fields(declared: Any) -> list[FlatField] | None:
+    """Return the fields of a record, if msgspec accepts any JSON object that has them with their types."""
+    info = inspect.type_info(declared)
+    if not isinstance(info, inspect.DataclassType | inspect.StructType | inspect.TypedDictType):
+        return None
+    if not _is_plain(info) or (isinstance(info, inspect.StructType) and (info.array_like or info.tag_field)):
+        return None
+    fields: list[FlatField] = []
+    for field in info.fields:
+        members = field.type.types if isinstance(field.type, inspect.UnionType) else (field.type,)
+        kinds = [kind for scalar, kind in _SCALARS if scalar in members]
+        if not kinds:
+            return None
+        fields.append((field.encode_name, kinds[0], inspect.NoneType() in members))
+    return fields
 
 
 def _describe(info: inspect.Type, outer: tuple[inspect.Type, ...]) -> Description:  # noqa: C901 - one case for each type
@@ -76,7 +101,7 @@ def _describe(info: inspect.Type, outer: tuple[inspect.Type, ...]) -> Descriptio
             raise _NotExact
 
 
-def _is_plain(record: inspect.DataclassType | inspect.StructType) -> bool:
+def _is_plain(record: inspect.DataclassType | inspect.StructType | inspect.TypedDictType) -> bool:
     """Whether it runs no code when it is decoded, and has no private fields."""
     has_private = any(field.name.startswith("_") for field in record.fields)
     return not hasattr(record.cls, "__post_init__") and not has_private

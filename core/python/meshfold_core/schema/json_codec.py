@@ -16,7 +16,7 @@ import msgspec
 
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.schema.codec import CODEC_ERRORS, Codec, Rows, finite, one_line
-from meshfold_core.schema.exact_types import Description, exact_type
+from meshfold_core.schema.exact_types import Description, FlatField, exact_type, flat_fields
 from meshfold_core.schema.json_shape import Shape, alternatives, normal_form
 from meshfold_core.schema.shape_type import type_of_shape
 from meshfold_core.schema.value_classes import add_value_type
@@ -30,6 +30,7 @@ class JsonCodec:
 
     :param given: the JSON Schema that the type's library makes; without a type, the normal form itself
     :param exact: describes the values that need no check after `write`
+    :param flat: describes the JSON that needs no `read` to be known as valid
     :param writes_subclasses: whether `write` includes the fields that a subclass of the type adds
     """
 
@@ -42,12 +43,13 @@ class JsonCodec:
         builtins: Callable[[Any], Any],
         exact: Description | None = None,
         *,
+        flat: list[FlatField] | None = None,
         writes_subclasses: bool = True,
     ) -> None:
         self._writes_subclasses = writes_subclasses
         #: the fast path that routes try first. It falls back to `encode` and `decode` for unusual values and
         #: all errors
-        self.records = RecordCodec(exact, write, read)
+        self.records = RecordCodec(exact, write, read, flat)
         self.shape = given if declared is None else normal_form(given)
         #: whether the type rejects a field that it does not have
         self.is_closed = declared is not None and _is_closed(given)
@@ -135,7 +137,9 @@ def json_codec(of: Any) -> Codec:
             expected="fields that are written",
             found=repr(of),
         )
-    return JsonCodec(of, shape, _ENCODER.encode, decoder.decode, _builtins, exact_type(of))
+    return JsonCodec(
+        of, shape, _ENCODER.encode, decoder.decode, _builtins, exact_type(of), flat=flat_fields(of)
+    )
 
 
 def _omitted_defaults(part: object, seen: set[int]) -> Iterator[str]:
@@ -174,7 +178,7 @@ def validated_json(shape: dict[str, Any]) -> Codec:
         validator.decode(data)
         return msgspec.json.decode(data)
 
-    return JsonCodec(None, shape, _ENCODER.encode, read, _builtins)
+    return JsonCodec(None, shape, _ENCODER.encode, read, _builtins, flat=flat_fields(validator.type))
 
 
 def _has_model(kind: Any, seen: set[object]) -> bool:

@@ -131,7 +131,7 @@ async def _page(
 ) -> EventPage | Response:
     if form == "json":
         return EventPage(
-            list(map(event_message, events)),
+            [event_message(event, is_valid=True) for event in events],
             [messages.Gap(gap.reason, str(gap)) for gap in gaps],
             or_unset(cursor),
         )
