@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 import meshfold as mf
 from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.versions import withdraw
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.mesh import Reply
 from meshfold.testing import SimulatedMesh
@@ -470,6 +471,27 @@ async def test_a_new_pipeline_downloads_its_input_once(simulated_mesh: Simulated
     results = await lab.history(counts, until=first_ns + 9 * HOUR_NS)
     assert results.values == [10, 10, 15, 10, 10, 10, 10, 10, 10]
     assert not any(result.version or result.taints for result in results)
+
+
+@pytest.mark.mesh(rules=RULES.replace("[nodes]", 'publishes = ["lab/>"]\n[nodes]'))
+async def test_one_pass_finds_the_times_and_the_corrections_of_an_input_without_summaries(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(indexer.RouteIndexer, "_is_complete", lambda _: False)
+    counts = mf.route("lab/machines/counts", int, retention="1h")
+    plant, lab = await simulated_mesh.start("plant", "lab")
+    first_ns = (now_ns() // HOUR_NS - 100) * HOUR_NS
+    wrong = await plant.publish(NOTES, b"", key="a", time=first_ns)
+    for hour in [*range(9), 2]:
+        await store(plant, first_ns + hour * HOUR_NS, ["a"] * 5, 20_000)
+    withdraw(plant.bridge.graph, wrong)
+    await simulated_mesh.advance(10)
+    before = simulated_mesh.network_bytes("lab")
+    lab.pipe(NOTES).tumbling_window("1h", aggregate=mf.count()).into(counts)
+    await simulated_mesh.advance(10)
+    assert simulated_mesh.network_bytes("lab") - before < 2.3 * 10 * 100_000
+    results = await lab.history(counts, until=first_ns + 4 * HOUR_NS, replaced=True)
+    assert results.values == [5, 5, 10, 5]
 
 
 def live_events() -> int:

@@ -6,7 +6,7 @@ and a block with more events than the state should hold meanwhile is read like o
 
 import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping
 
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable.history.index import RouteIndex
@@ -20,15 +20,20 @@ __all__ = ("indexed_times",)
 
 
 async def indexed_times(
-    scanners: Sequence[Scanner], input_time: Callable[[Batch], int], since_ns: int, events_max: int
+    indexes: Mapping[Scanner, RouteIndex],
+    input_time: Callable[[Batch], int],
+    since_ns: int,
+    events_max: int,
+    on_batch: Callable[[Batch], object] | None = None,
 ) -> StoredTimes | None:
-    """Return the times of all that the broker has of some routes, or None if the index is of no use.
+    """Return the times of all that the broker has of some routes.
 
     It raises the errors of `Node.history`.
 
     :param events_max: how many events the blocks of all writers may have together
+    :param on_batch: gets the batches that are read, which include all corrections. Without it, the result is
+        None if the index is of no use
     """
-    indexes = {scanner: index for scanner in scanners if (index := await scanner.index()) is not None}
     writers = sum(state.writers for index in indexes.values() for state in index.states.values())
     times = StoredTimes(input_time, since_ns)
     used: dict[Scanner, list[Block]] = {}
@@ -39,7 +44,7 @@ async def indexed_times(
             for block in index.blocks
             if times.can_use(block.summary) and block.summary.count * writers <= events_max
         ]
-    if not any(used.values()):
+    if on_batch is None and not any(used.values()):
         return None
     async with contextlib.AsyncExitStack() as stack:
         heads: dict[AsyncGenerator[Batch | Block], Batch | Block] = {}
@@ -55,6 +60,8 @@ async def indexed_times(
                 times.add_block(item)
             else:
                 times.add(item, is_own=False)
+                if on_batch is not None:
+                    on_batch(item)
             if (item := await anext(items, None)) is not None:
                 heads[items] = item
     return times

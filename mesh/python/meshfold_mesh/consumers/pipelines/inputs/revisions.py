@@ -18,11 +18,12 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CurrentVersions
+from meshfold_mesh.consumers.pipelines.inputs.unread_inputs import UnreadInputs
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.durable import ReaderOffset
-from meshfold_mesh.durable.history.corrections import collect_corrections
+from meshfold_mesh.durable.history.corrections import add_corrections, collect_corrections
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_native import correction_indices, without_revisions
@@ -33,9 +34,13 @@ __all__ = ("InputRevisions",)
 INDEX_S: Final = 3.0
 
 
-async def _stored_corrections(scanner: Scanner) -> CurrentVersions:
+async def _stored_corrections(scanner: Scanner, unread: UnreadInputs) -> CurrentVersions:
+    versions = CurrentVersions()
     index = await scanner.index()
-    return CurrentVersions() if index is None else (await collect_corrections(scanner, index, Selection()))[0]
+    add = partial(add_corrections, versions, scanner, Selection())
+    if index is None or await unread.scan_first(scanner, index, add):
+        return versions
+    return (await collect_corrections(scanner, index, Selection()))[0]
 
 
 class InputRevisions:
@@ -61,13 +66,13 @@ class InputRevisions:
         """Whether a first version may have been replaced in the backlog."""
         return any(self._backlogs.values())
 
-    async def collect(self) -> None:
+    async def collect(self, unread: UnreadInputs) -> None:
         """Collect those of one input, if the store can be reached. It is safe to cancel."""
         route = self.unknown[-1]
         if route.local or self._context.log.policy_sync.hears_voters:
             with contextlib.suppress(MeshfoldError):
                 scanner = self._context.durable.scanner(route, INDEX_S)
-                self._backlogs[route] = await scanner.run(partial(_stored_corrections, scanner))
+                self._backlogs[route] = await scanner.run(partial(_stored_corrections, scanner, unread))
         self.unknown.pop()
 
     def end_backlog(self, stored_ns: int | None) -> None:

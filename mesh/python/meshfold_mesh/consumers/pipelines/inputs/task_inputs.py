@@ -347,7 +347,7 @@ class TaskInputs(ABC):
             await self._tables.load_next()
             return None
         if self.revisions.unknown:
-            await self.revisions.collect()
+            await self.revisions.collect(self._unread)
             return None
         if self.revisions.has_backlog and self.caught_up:
             self.revisions.end_backlog(None)

@@ -19,6 +19,7 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.delivery.batch import Batch
 from meshfold_mesh.durable import LogReader, ReaderOffset
+from meshfold_mesh.durable.history.index import RouteIndex
 from meshfold_mesh.durable.history.indexed_times import indexed_times
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.reading.unread_events import (
@@ -30,7 +31,7 @@ from meshfold_mesh.durable.reading.unread_events import (
 )
 from meshfold_mesh.durable.summary import BLOCK_BYTES_MIN
 from meshfold_mesh.protocol.gaps import time_text
-from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_mesh.protocol.store import RouteState, StreamOffset
 from meshfold_native import Report, report_gaps
 
 __all__ = ("UnreadInputs",)
@@ -63,6 +64,8 @@ class UnreadInputs:
         self._offset = offset
         self._is_due = graph.head.is_replaying or graph.replay.rewind is not None
         self._reading: asyncio.Task[StoredTimes] | None = None
+        #: the result of `scan_first`
+        self._scanned: StoredTimes | None = None
         self._events: UnreadEvents | None = None
         #: when the batch was stored at which the times were last read
         self._read_at_ns = -1
@@ -135,6 +138,7 @@ class UnreadInputs:
             )
             if is_in_order and graph.replay.rewind is None:
                 self._is_due = graph.head.is_replaying = False
+                self._scanned = None
                 return True
             offset = self._offset().copy()
             if isinstance(reader, PartitionReader):
@@ -158,21 +162,47 @@ class UnreadInputs:
         self.reports += self._awaited(times.producers)
         return True
 
+    async def scan_first(
+        self, scanner: Scanner, index: RouteIndex, on_batch: Callable[[Batch], object]
+    ) -> bool:
+        """Read the times of the only input now, if they will be needed. Return whether they were read.
+
+        :param on_batch: see `indexed_times`. The caller then needs no pass of its own
+        """
+        graph = self._graph
+        spec = graph.spec
+        is_due = self._is_due and spec.reads_progress and isinstance(self._reader, LogReader)
+        is_in_order = has_one_writer(spec.inputs, index.states) and not graph.task.has_windows
+        if len(spec.inputs) > 1 or spec.live_inputs or is_in_order or not is_due:
+            return False
+        if self._can_use_index(index.states, self._offset()):
+            self._scanned = await self._indexed_times({scanner: index}, on_batch)
+        return self._scanned is not None
+
+    async def _indexed_times(
+        self, indexes: Mapping[Scanner, RouteIndex], on_batch: Callable[[Batch], object] | None = None
+    ) -> StoredTimes | None:
+        events_max = self._graph.spec.state_bytes // EVENT_STATE_BYTES
+        return await indexed_times(indexes, self._graph.input_time, self._since_ns, events_max, on_batch)
+
     async def _stored_times(self, reader: LogReader, offset: ReaderOffset) -> StoredTimes:
         graph = self._graph
         log = self._context.log
         inputs = graph.spec.inputs
-        if self._can_use_index(reader, offset):
-            scanners = [Scanner(log, self._context.diagnostics.refusals, route, None) for route in inputs]
-            events_max = graph.spec.state_bytes // EVENT_STATE_BYTES
+        times, self._scanned = self._scanned, None
+        if times is None and self._can_use_index(reader.route_states, offset):
+            scanners = (Scanner(log, self._context.diagnostics.refusals, route, None) for route in inputs)
             with contextlib.suppress(MeshfoldError):
-                if times := await indexed_times(scanners, graph.input_time, self._since_ns, events_max):
-                    return times
+                times = await self._indexed_times(
+                    {scanner: index for scanner in scanners if (index := await scanner.index()) is not None}
+                )
+        if times is not None:
+            return times
         return await log.stored_times(
             inputs, offset, graph.input_time, own=reader.reads_outboxes, since_ns=self._since_ns
         )
 
-    def _can_use_index(self, reader: LogReader, offset: ReaderOffset) -> bool:
+    def _can_use_index(self, states: Mapping[str, RouteState], offset: ReaderOffset) -> bool:
         """Return whether all input is unread, and is read from the broker."""
         inputs = self._graph.spec.inputs
         outboxes = self._context.log.outboxes
@@ -181,7 +211,7 @@ class UnreadInputs:
             route.local or any(route.addr.covers(rows.address) for rows in outboxes.readable)
             for route in inputs
         )
-        size_bytes = sum(state.size_bytes for state in reader.route_states.values())
+        size_bytes = sum(state.size_bytes for state in states.values())
         return (
             is_new and self._graph.replay.rewind is None and not has_outbox and size_bytes >= BLOCK_BYTES_MIN
         )
@@ -219,7 +249,7 @@ class UnreadInputs:
         """Record that nothing is left to read."""
         if self._events is not None or self._is_due:
             self.reports = (self._awaited({}) if self._is_due else []) + self._releases()
-            self._events = None
+            self._events = self._scanned = None
             self._is_due = self._has_stopped = False
             if not self.reports:
                 self.pushed()
