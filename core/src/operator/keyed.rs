@@ -29,7 +29,7 @@ use crate::registry::{DELIVERY_DROPPED, STATE_PARTIAL};
 /// Maximum number of keys of which it is remembered that they have lost something.
 const LOST_MAX: usize = 65_536;
 /// Stands for no entry.
-const NONE: usize = usize::MAX;
+const NONE: usize = u32::MAX as usize;
 
 /// The full key of a state.
 pub(super) type Key = key::FullKey;
@@ -54,10 +54,11 @@ pub(super) struct Entry<S> {
     used: u32,
     #[serde(skip)]
     hash: u64,
+    /// The places of its neighbours. No memory holds as many entries as 32 bits can count.
     #[serde(skip)]
-    older: usize,
+    older: u32,
     #[serde(skip)]
-    newer: usize,
+    newer: u32,
     #[serde(skip)]
     change: Change,
     /// Its size when it was last saved.
@@ -66,6 +67,16 @@ pub(super) struct Entry<S> {
     /// The number of the last savepoint that has a copy of it, or in which it was created.
     #[serde(skip)]
     copied_in: u32,
+}
+
+impl<S> Entry<S> {
+    fn older(&self) -> usize {
+        self.older as usize
+    }
+
+    fn newer(&self) -> usize {
+        self.newer as usize
+    }
 }
 
 /// States by partition key, ordered by the last item of each key.
@@ -255,7 +266,7 @@ impl<S: Clone> Keyed<S> {
         self.undo.changing(place, &mut self.entries[place]);
         if place != self.newest {
             self.undo
-                .note(Logged::Moved(place, self.entries[place].older));
+                .note(Logged::Moved(place, self.entries[place].older()));
             self.unlink(place);
             self.link(place);
         }
@@ -377,7 +388,7 @@ impl<S: Clone> Keyed<S> {
 
     /// Iterate over all states, beginning with the key that was silent for the longest time.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Key, &Entry<S>)> {
-        let next = |last: &&Entry<S>| self.entries.get(last.newer);
+        let next = |last: &&Entry<S>| self.entries.get(last.newer());
         let all = std::iter::successors(self.entries.get(self.oldest), next);
         all.map(|entry| (&entry.key, entry))
     }
@@ -415,8 +426,8 @@ impl<S: Clone> Keyed<S> {
             state,
             party,
             used: 0,
-            older: NONE,
-            newer: NONE,
+            older: u32::MAX,
+            newer: u32::MAX,
             change: Change::New,
             bytes: 0,
             copied_in: self.undo.number,
@@ -463,7 +474,7 @@ impl<S: Clone> Keyed<S> {
         }
         if let Some(moved) = self.entries.get(place) {
             // The last entry was moved to this place.
-            let (older, newer) = (moved.older, moved.newer);
+            let (older, newer) = (moved.older(), moved.newer());
             self.index(place);
             self.join(older, place);
             self.join(place, newer);
@@ -474,11 +485,11 @@ impl<S: Clone> Keyed<S> {
     /// Link two entries as neighbours. `NONE` stands for either end of the list.
     fn join(&mut self, older: usize, newer: usize) {
         match self.entries.get_mut(older) {
-            Some(entry) => entry.newer = newer,
+            Some(entry) => entry.newer = newer as u32,
             None => self.oldest = newer,
         }
         match self.entries.get_mut(newer) {
-            Some(entry) => entry.older = older,
+            Some(entry) => entry.older = older as u32,
             None => self.newest = older,
         }
     }
@@ -492,7 +503,7 @@ impl<S: Clone> Keyed<S> {
     }
 
     fn unlink(&mut self, place: usize) {
-        let (older, newer) = (self.entries[place].older, self.entries[place].newer);
+        let (older, newer) = (self.entries[place].older(), self.entries[place].newer());
         self.join(older, newer);
         if self.round.next == place {
             self.round.next = older;

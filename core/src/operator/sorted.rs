@@ -61,11 +61,21 @@ pub(super) struct Sorted<K, V> {
     /// The number of the present round, and the highest key that it has yet to rewrite.
     round: u16,
     next: Option<K>,
+    /// Called for each changed row once it is saved.
+    pack: fn(&mut V),
 }
 
 impl<K, V> Default for Sorted<K, V> {
     fn default() -> Self {
+        Self::packing(|_| {})
+    }
+}
+
+impl<K, V> Sorted<K, V> {
+    /// Create a table whose rows take less memory once they are saved.
+    pub(super) fn packing(pack: fn(&mut V)) -> Self {
         Self {
+            pack,
             rows: BTreeMap::new(),
             log: Log {
                 changed: None,
@@ -186,7 +196,7 @@ where
     }
 
     fn load(&mut self, layers: &[&[u8]]) -> Result<(), BuildError> {
-        let mut loaded = Self::default();
+        let mut loaded = Self::packing(self.pack);
         for layer in layers {
             let ((is_whole, rows), next): (Layer<K, V>, _) = load_extended(layer)?;
             loaded.next = next;
@@ -230,6 +240,7 @@ where
 
     fn settle(&mut self) -> usize {
         let mut settle = |key: &K, row: &mut Row<V>, round| {
+            (self.pack)(&mut row.value);
             let bytes = saved_size(&(key, Some(&row.value))).map_or(0, |size| size as u32);
             self.bytes = self.bytes + bytes as usize - row.bytes as usize;
             (row.is_listed, row.bytes, row.round) = (false, bytes, round);

@@ -21,6 +21,7 @@ mod clock;
 mod coverage;
 mod declared;
 mod early;
+mod few;
 mod finality;
 mod keys;
 mod lagging;

@@ -10,8 +10,9 @@ Invariants:
 - Every result of `capture` must be stored, unless `forget` is called.
 """
 
+import hashlib
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from meshfold_core.operators.graph_state import (
     STATE_PARTS,
@@ -31,6 +32,9 @@ if TYPE_CHECKING:
 
 __all__ = ("Increment", "StateChanges")
 
+#: Of a larger layer, only a digest stays in memory until the next checkpoint.
+KEPT_BYTES_MAX: Final = 256 * 1024
+
 
 class Increment(NamedTuple):
     """Bytes to append to a saved state. They are empty if it has not changed."""
@@ -44,7 +48,7 @@ class _Saved(NamedTuple):
     """What is known of the saved state of an operator."""
 
     name: str
-    #: the last layer of changes of each stage and function, if there is one
+    #: the fingerprint of the last layer of changes of each stage and function, if there is one
     last: Sequence[bytes] = ()
     #: a whole state that has yet to replace the saved one
     replacement: bytes = b""
@@ -119,16 +123,17 @@ class StateChanges:
                 return self.capture(rewrite, check)
             if saved is None and not any(parts):
                 continue
+            fingerprints = () if saved is None else [_fingerprint(part) for part in parts]
             if saved is None or rewrite.begins:
                 layer = first_layer(parts, wiring_of(graph, number, installed.get(number)))
             else:
-                layer = _changed_parts(parts, saved.last)
+                layer = _changed_parts(parts, fingerprints, saved.last)
             size_bytes = self._settle(number, is_whole=False)
             if saved is None or saved.replacement:
                 states[name] = layer if saved is None else saved.replacement + layer
             else:
                 states[name] = Increment(layer, size_bytes)
-            self._saved[number] = _Saved(name, () if saved is None else parts)
+            self._saved[number] = _Saved(name, fingerprints)
         return states
 
     def _rewrite(self, number: int, rewrite: Rewrite) -> None:
@@ -144,8 +149,16 @@ class StateChanges:
         return settle_operator(self._graph, number, is_whole) + folds_bytes
 
 
-def _changed_parts(parts: list[bytes], last: Sequence[bytes]) -> bytes:
+def _fingerprint(part: bytes) -> bytes:
+    """Return what is kept of a part to recognize it."""
+    return part if len(part) <= KEPT_BYTES_MAX else hashlib.sha256(part).digest()
+
+
+def _changed_parts(parts: list[bytes], fingerprints: Sequence[bytes], last: Sequence[bytes]) -> bytes:
     """Return the next layer. A part that equals the one before it would change nothing, so it is omitted."""
     if last:
-        parts = [b"" if part == before else part for part, before in zip(parts, last, strict=True)]
+        parts = [
+            b"" if now == before else part
+            for part, now, before in zip(parts, fingerprints, last, strict=True)
+        ]
     return as_layer(STATE_PARTS.encode(parts)) if any(parts) else b""

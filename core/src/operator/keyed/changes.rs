@@ -86,7 +86,7 @@ struct Layer<Row> {
 impl<S: Clone> Keyed<S> {
     /// Return the places of the entries that have had an item, newest first.
     fn touched(&self) -> impl Iterator<Item = usize> {
-        let older = |place: &usize| self.entries.get(*place).map(|entry| entry.older);
+        let older = |place: &usize| self.entries.get(*place).map(Entry::older);
         std::iter::successors(Some(self.newest), older).take_while(|place| {
             let change = self.entries.get(*place).map(|entry| entry.change);
             matches!(change, Some(Change::Touched | Change::New))
@@ -231,7 +231,7 @@ impl<S: Clone + Serialize + DeserializeOwned> Table for Keyed<S> {
                 rewrite.budget = rewrite.budget.saturating_sub(entry.bytes as usize);
                 self.round.keys.push(entry.key.clone());
             }
-            self.round.next = entry.older;
+            self.round.next = entry.older();
         }
     }
 

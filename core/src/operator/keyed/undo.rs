@@ -167,7 +167,7 @@ impl<S: Clone> Keyed<S> {
                     self.unlink(place);
                     let newer = match older {
                         NONE => self.oldest,
-                        _ => self.entries[older].newer,
+                        _ => self.entries[older].newer(),
                     };
                     self.join(older, place);
                     self.join(place, newer);
@@ -213,7 +213,7 @@ impl<S: Clone> Keyed<S> {
     }
 
     fn rejoin(&mut self, place: usize) {
-        let (older, newer) = (self.entries[place].older, self.entries[place].newer);
+        let (older, newer) = (self.entries[place].older(), self.entries[place].newer());
         self.index(place);
         self.join(older, place);
         self.join(place, newer);

@@ -544,7 +544,12 @@ impl Watermarks {
     /// Pass the gaps of the writers of a key on as gaps of that key, because its results no longer name those writers.
     #[cold]
     pub(super) fn pass_gaps_of(&self, key: &Key, out: &mut Out) {
-        for writer in self.keys.get(key).iter().flat_map(|it| &it.state.sources) {
+        for writer in self
+            .keys
+            .get(key)
+            .iter()
+            .flat_map(|it| it.state.sources.iter())
+        {
             let gaps = self.gaps.of(*writer..=*writer).map(|(_, gap)| gap);
             for gap in gaps.filter(|gap| {
                 gap.scope == Scope::Writer && !gap.is_open() && gap.cause != Cause::Retired

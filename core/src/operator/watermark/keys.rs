@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::early::Publication;
+use super::few::Few;
 use super::{NOTHING, PORTS, Results, UNKNOWN, Watermarks};
 use crate::gap::Cause;
 use crate::operator::Out;
@@ -24,9 +25,9 @@ const RESTING_MIN: usize = 4096;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct KeyTime {
     /// The numbers of the origins that have written it. Some may have ended.
-    pub(super) writers: Vec<u64>,
+    pub(super) writers: Few<u64>,
     /// The writers of those origins, whose gaps apply to it. Those of this graph itself always do.
-    pub(super) sources: Vec<WriterId>,
+    pub(super) sources: Few<WriterId>,
     /// Its last item, if its timers can fire early.
     pub(super) last: Option<Box<Publication>>,
     /// The last watermark at which it was due although a writer had an open gap, or that `record_timer` was given.
@@ -37,14 +38,14 @@ pub(super) struct KeyTime {
     due: Option<(i64, u64)>,
     /// The last origin of its results that had several writers.
     #[serde(skip)]
-    pub(super) output: Option<Origin>,
+    pub(super) output: Option<Box<Origin>>,
 }
 
 impl Default for KeyTime {
     fn default() -> Self {
         Self {
-            writers: Vec::new(),
-            sources: Vec::new(),
+            writers: Few::new(),
+            sources: Few::new(),
             last: None,
             given_up: None,
             floor: UNKNOWN,
@@ -62,7 +63,7 @@ impl KeyTime {
             && !self.sources.contains(&writer);
         if is_new {
             let excess = self.sources.len().saturating_sub(most - 1);
-            self.sources.drain(..excess);
+            self.sources.change(|all| drop(all.drain(..excess)));
             self.sources.push(writer);
         }
         is_new
@@ -115,8 +116,7 @@ impl Watermarks {
             number = port;
         }
         let had_no_writer = known.writers.is_empty();
-        known.writers.push(number);
-        known.writers.extend(&owing);
+        (known.writers).change(|all| all.extend([number].iter().chain(&owing)));
         known.output = None;
         let (floor, due) = (known.floor, known.due);
         if number < PORTS {

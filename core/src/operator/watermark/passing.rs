@@ -118,7 +118,7 @@ impl Watermarks {
             // An event cannot name so many.
             (writers, implies) = (&[0], NOTHING);
         }
-        if let Some(origin) = entry.and_then(|known| known.output.as_ref())
+        if let Some(origin) = entry.and_then(|known| known.output.as_deref())
             && implies == NOTHING
             && origin.published == 0
             && self.ended.is_empty()
@@ -172,7 +172,7 @@ impl Watermarks {
             && !is_adopted
             && let Some(entry) = self.keys.get_mut(key)
         {
-            entry.state.output = Some(origin.clone());
+            entry.state.output = Some(Box::new(origin.clone()));
         }
         origin
     }

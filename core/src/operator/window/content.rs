@@ -74,6 +74,12 @@ impl Before {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Partials(Vec<Partial>);
 
+impl Partials {
+    pub(super) fn are_numbers(&self) -> bool {
+        (self.0.iter()).all(|partial| matches!(partial, Partial::Number(_)))
+    }
+}
+
 /// The measures of a window.
 pub(super) struct Content {
     measures: Vec<Measure>,

@@ -22,7 +22,8 @@ pub(super) use self::known_keys::Memory;
 use self::pause::{Deferred, Input, Pause, without_pause};
 use super::content::{Before, Content};
 use super::frame::Frame;
-use super::slice::{Fit, Pane, Place, Shape, Slices};
+use super::rare::{Empty, Rare};
+use super::slice::{Fit, Pane, Place, Shape, Slice, Slices};
 use super::summary::Summary;
 use crate::chunk::Chunk;
 use crate::format_level::FormatLevel;
@@ -52,14 +53,36 @@ struct Open {
     number: u64,
     /// Its windows up to this time are final.
     done: i64,
-    /// Those up to this time have had a provisional result.
+    provisional: Rare<Provisional>,
+    known: Option<Box<Known>>,
+}
+
+/// The provisional results of a key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Provisional {
+    /// Its windows up to this time have had a provisional result.
     shown: i64,
     /// The ends of such windows that have changed since, and the time of storage at which they are published again.
     changed: BTreeSet<i64>,
     update_at: i64,
     /// The time of storage at which a provisional result may be due. `Windowed::timers` has the same value.
     timer: i64,
-    known: Option<Box<Known>>,
+}
+
+impl Empty for Provisional {
+    fn empty() -> &'static Self {
+        static EMPTY: Provisional = Provisional {
+            shown: UNKNOWN,
+            changed: BTreeSet::new(),
+            update_at: NOTHING,
+            timer: NOTHING,
+        };
+        &EMPTY
+    }
+
+    fn is_empty(&self) -> bool {
+        self == Self::empty()
+    }
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -147,7 +170,7 @@ impl<S: Shape> Windowed<S> {
             state: State::default(),
             at_savepoint: Default::default(),
             keys: Keyed::new(limits.keys),
-            slices: Slices::default(),
+            slices: Slices::packing(Slice::pack),
             updates: Sorted::default(),
             timers: BTreeSet::new(),
             items: Usage::default(),
@@ -261,10 +284,7 @@ impl<S: Shape> Windowed<S> {
             Open {
                 number: *next_number,
                 done: arrival.floor,
-                shown: UNKNOWN,
-                changed: BTreeSet::new(),
-                update_at: NOTHING,
-                timer: NOTHING,
+                provisional: Rare::default(),
                 known: None,
             }
         });
@@ -291,7 +311,7 @@ impl<S: Shape> Windowed<S> {
             self.watermarks
                 .lose_late(key, &item, (first, open.done), out);
         }
-        let (number, is_shown) = (open.number, open.shown != UNKNOWN);
+        let (number, is_shown) = (open.number, open.provisional.shown != UNKNOWN);
         let update = item.is_provisional.then_some(item.result);
         if update.is_none() {
             (self.items).add(party_of(&item.id), self.content.keeps_all().into());
@@ -319,7 +339,7 @@ impl<S: Shape> Windowed<S> {
         };
         let grace = self.watermarks.clock.grace;
         let Some(next) = self.next_final(open) else {
-            let (number, timer) = (open.number, open.timer);
+            let (number, timer) = (open.number, open.provisional.timer);
             let forgotten_at = open
                 .known
                 .as_ref()
@@ -337,7 +357,7 @@ impl<S: Shape> Windowed<S> {
         };
         let mut due = next.end.saturating_add(grace).min(NOTHING - 1);
         if self.is_provisional {
-            let unshown = match open.shown {
+            let unshown = match open.provisional.shown {
                 shown if shown < next.end && !self.memory.has_empty => Some(next),
                 shown => (self.shape).next(&self.slices, open.number, shown.max(open.done)),
             };
@@ -462,7 +482,9 @@ impl<S: Shape> Windowed<S> {
         };
         let (open, taints) = (&mut entry.state, std::mem::take(&mut entry.mark));
         open.done = pane.end;
-        open.changed.remove(&pane.end);
+        if open.provisional.changed.contains(&pane.end) {
+            open.provisional.changed.remove(&pane.end);
+        }
         open.known = known.or(open.known.take());
         self.forget(number, self.shape.needless(pane.end));
         self.watermarks.finalize(key, pane.end);
@@ -550,7 +572,7 @@ impl<S: Shape> Windowed<S> {
     fn remove_slice(&mut self, place: Place) {
         if let Some(slice) = self.slices.remove(&place) {
             self.items -= &slice.held();
-            for item in &slice.updates {
+            for item in slice.updates.iter() {
                 self.updates.remove(&item.result);
             }
         }
@@ -711,7 +733,7 @@ impl<S: Shape + 'static> Operator for Windowed<S> {
         self.watermarks.load(watermarks);
         self.items = self.slices.range(..).map(|(_, slice)| slice.held()).sum();
         let timers = self.keys.iter();
-        let timers = timers.map(|(key, entry)| (entry.state.timer, key.clone()));
+        let timers = timers.map(|(key, entry)| (entry.state.provisional.timer, key.clone()));
         self.timers = timers.filter(|(at, _)| *at != NOTHING).collect();
         Ok(())
     }
@@ -725,7 +747,7 @@ impl<S: Shape + 'static> Operator for Windowed<S> {
 
     fn roll_back(&mut self, _own: &[u8]) -> Result<(), BuildError> {
         self.keys.roll_back_with(|undone, entry| {
-            let timer = (entry.state.timer, entry.key.clone());
+            let timer = (entry.state.provisional.timer, entry.key.clone());
             if undone == Undone::Leaves {
                 self.timers.remove(&timer);
             } else if timer.0 != NOTHING {

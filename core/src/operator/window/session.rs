@@ -56,7 +56,10 @@ impl Shape for Sessions {
             session.add(content, item);
             if let Some(later) = later {
                 session.time = later.time;
-                later.add_to(&mut session.summary, content, false);
+                session.change_summary(|mut all| {
+                    later.add_to(&mut all, content, false);
+                    all
+                });
             }
         }
         (first, before.is_none())

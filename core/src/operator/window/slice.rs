@@ -1,8 +1,12 @@
 //! The state of the windows on event time. Each **slice** is a row of a table, so a key may have any number of them.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::content::Content;
+use super::packed::Packable;
+use super::rare::{Empty, Rare};
 use super::summary::Summary;
 use crate::event::EventId;
 use crate::operator::Item;
@@ -17,19 +21,51 @@ pub(super) type Slices = Sorted<Place, Slice>;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Slice {
     /// The final items.
-    pub(super) summary: Option<Summary>,
+    summary: Option<Packable<Summary>>,
     /// The last update of each provisional item, as `Summary::add` takes it.
-    pub(super) updates: Vec<Item>,
+    pub(super) updates: Rare<Vec<Item>>,
     /// For a session, the time of its last item. Otherwise the time of storage from which `idle` counts.
     pub(super) time: i64,
+}
+
+impl Empty for Vec<Item> {
+    fn empty() -> &'static Self {
+        const { &Vec::new() }
+    }
+
+    fn is_empty(&self) -> bool {
+        self[..].is_empty()
+    }
 }
 
 impl Slice {
     pub(super) fn new(time: i64) -> Self {
         Self {
             summary: None,
-            updates: Vec::new(),
+            updates: Rare::default(),
             time,
+        }
+    }
+
+    /// The final items.
+    #[inline]
+    pub(super) fn summary(&self) -> Option<Cow<'_, Summary>> {
+        self.summary.as_ref().map(Packable::get)
+    }
+
+    /// Replace the summary of the final items.
+    pub(super) fn change_summary(
+        &mut self,
+        change: impl FnOnce(Option<Summary>) -> Option<Summary>,
+    ) {
+        let known = self.summary.take().map(Packable::into_inner);
+        self.summary = change(known).map(Packable::new);
+    }
+
+    /// Take less memory until the next item arrives.
+    pub(super) fn pack(&mut self) {
+        if let Some(summary) = &mut self.summary {
+            summary.pack_if(Summary::has_no_values);
         }
     }
 
@@ -38,28 +74,30 @@ impl Slice {
     pub(super) fn add(&mut self, content: &Content, item: Item) {
         match &mut self.summary {
             _ if item.is_provisional => self.updates.push(item),
-            Some(summary) => summary.add(content, item),
-            None => self.summary = Some(Summary::of(content, item)),
+            Some(summary) => summary.get_mut().add(content, item),
+            None => self.summary = Some(Packable::new(Summary::of(content, item))),
         }
     }
 
     /// The items that it holds one by one.
     pub(super) fn held(&self) -> Usage {
-        let held = self.summary.as_ref().map(|summary| summary.held.clone());
-        held.unwrap_or_default()
+        match &self.summary {
+            Some(Packable::Plain(summary)) => summary.held.clone(),
+            Some(Packable::Packed(_)) | None => Usage::default(),
+        }
     }
 
     /// The id of one of its items.
     pub(super) fn source(&self) -> EventId {
         let update = self.updates.first().map(|item| item.id);
-        (self.summary.as_ref().map(Summary::source).or(update)).unwrap_or_default()
+        (self.summary().map(|own| own.source()).or(update)).unwrap_or_default()
     }
 
     /// Add its items to a summary of earlier ones.
     pub(super) fn add_to(&self, all: &mut Option<Summary>, content: &Content, with_updates: bool) {
-        match (&mut *all, &self.summary) {
-            (Some(all), Some(own)) => all.join(content, own),
-            (None, own) => all.clone_from(own),
+        match (&mut *all, self.summary()) {
+            (Some(all), Some(own)) => all.join(content, &own),
+            (None, own) => *all = own.map(Cow::into_owned),
             (Some(_), None) => {}
         }
         for item in self.updates.iter().filter(|_| with_updates).cloned() {

@@ -128,6 +128,11 @@ impl Summary {
         &self.causes.latest
     }
 
+    /// Whether it has only running numbers and lineage. The saved form of a value depends on the routes of its graph.
+    pub(super) fn has_no_values(&self) -> bool {
+        self.held.total() == 0 && self.partials.are_numbers() && !self.causes.latest.is_muted
+    }
+
     /// See `Content::carry`.
     pub(super) fn carry(&self, content: &Content, before: &mut Before) {
         content.carry(&self.partials, before);

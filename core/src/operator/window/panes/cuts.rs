@@ -38,6 +38,11 @@ impl<S: Shape> Windowed<S> {
     /// Return the summary of the items of a window up to its cut.
     pub(super) fn before_cut(&self, key: &Key, open: &Open, pane: Pane) -> Option<Summary> {
         let cut = (self.cuts.get(key)).filter(|cut| **cut + 1 == pane.start)?;
-        self.slices.get(&(open.number, *cut))?.summary.clone()
+        Some(
+            self.slices
+                .get(&(open.number, *cut))?
+                .summary()?
+                .into_owned(),
+        )
     }
 }

@@ -90,7 +90,7 @@ impl<S: Shape> Windowed<S> {
         if self.content.has_meters() {
             let earlier = (open.number, i64::MIN)..(open.number, pane.start);
             let last: Vec<_> = self.slices.range(earlier).rev().take(CARRIED_MAX).collect();
-            for summary in last.iter().rev().filter_map(|it| it.1.summary.as_ref()) {
+            for summary in last.iter().rev().filter_map(|it| it.1.summary()) {
                 summary.carry(&self.content, &mut before);
             }
         }
@@ -127,7 +127,7 @@ impl<S: Shape> Windowed<S> {
         let mut before_taints = Self::before_taints(open, pane);
         let passed = (number, i64::MIN)..=(number, self.shape.needless(pane.end));
         for (_, slice) in self.slices.range(passed) {
-            if let Some(summary) = &slice.summary {
+            if let Some(summary) = slice.summary() {
                 before_time = summary.latest().time;
                 before_taints = summary.latest().taints & (STATE_EARLY | STATE_PARTIAL);
                 summary.carry(&self.content, &mut before);

@@ -42,7 +42,8 @@ impl<S: Shape> Windowed<S> {
             // Its open windows fire now.
             while self.finalize_next(&gone, i64::MAX, Some(STATE_PARTIAL), item.ingest, out) {}
             if let Some(entry) = self.keys.evict(&gone) {
-                self.timers.remove(&(entry.state.timer, gone.clone()));
+                self.timers
+                    .remove(&(entry.state.provisional.timer, gone.clone()));
             }
             self.watermarks.forget(&gone);
         }

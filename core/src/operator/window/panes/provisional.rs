@@ -25,7 +25,10 @@ impl<S: Shape> Windowed<S> {
         let Some(every) = self.update_every else {
             return;
         };
-        let times = self.keys.iter().map(|(_, entry)| entry.state.update_at);
+        let times = self
+            .keys
+            .iter()
+            .map(|(_, entry)| entry.state.provisional.update_at);
         if let Some(last) = times.filter(|at| *at != NOTHING).max() {
             let least = last.saturating_sub(every.max(UPDATE_DELAY));
             self.state.offset = self.state.offset.max(least.saturating_sub(now));
@@ -61,8 +64,8 @@ impl<S: Shape> Windowed<S> {
     pub(super) fn set_timer(&mut self, key: &Key, unshown: Option<Pane>) {
         let at = unshown.map_or(NOTHING, |pane| self.overdue_at(pane));
         if let Some(entry) = self.keys.get_mut(key) {
-            let at = at.min(entry.state.update_at);
-            let before = std::mem::replace(&mut entry.state.timer, at);
+            let at = at.min(entry.state.provisional.update_at);
+            let before = std::mem::replace(&mut entry.state.provisional.timer, at);
             if before != at {
                 self.timers.remove(&(before, key.clone()));
                 self.timers
@@ -79,19 +82,19 @@ impl<S: Shape> Windowed<S> {
             return;
         };
         let open = &mut entry.state;
-        let (done, mut update_at) = (open.done, open.update_at);
+        let (done, mut update_at) = (open.done, open.provisional.update_at);
         for end in frame.ends(slice).filter(|end| *end > done) {
             let delay = match every {
-                _ if end <= open.shown => UPDATE_DELAY.min(patience),
+                _ if end <= open.provisional.shown => UPDATE_DELAY.min(patience),
                 Some(every) => every,
                 None => break,
             };
-            open.changed.insert(end);
+            open.provisional.changed.insert(end);
             // The windows of a key share a timer.
             update_at = update_at.min(time.saturating_add(delay));
         }
-        if update_at < open.update_at {
-            open.update_at = update_at;
+        if update_at < open.provisional.update_at {
+            open.provisional.update_at = update_at;
             self.schedule(key);
         }
     }
@@ -120,11 +123,15 @@ impl<S: Shape> Windowed<S> {
             return false;
         };
         let open = &mut entry.state;
-        let next = (self.shape).next(&self.slices, open.number, open.shown.max(open.done));
+        let next = (self.shape).next(
+            &self.slices,
+            open.number,
+            open.provisional.shown.max(open.done),
+        );
         let Some(pane) = next.filter(|pane| is_due(*pane)) else {
             return false;
         };
-        open.shown = pane.end;
+        open.provisional.shown = pane.end;
         self.show(key, pane, now, out);
         true
     }
@@ -153,12 +160,12 @@ impl<S: Shape> Windowed<S> {
             let Some(open) = self.keys.get_mut(&key).map(|entry| &mut entry.state) else {
                 continue;
             };
-            open.timer = NOTHING;
+            open.provisional.timer = NOTHING;
             let (number, done) = (open.number, open.done);
             let mut changed = Vec::new();
-            if open.update_at <= time {
-                open.update_at = NOTHING;
-                changed.extend(std::mem::take(&mut open.changed));
+            if open.provisional.update_at <= time {
+                open.provisional.update_at = NOTHING;
+                changed.extend(std::mem::take(&mut open.provisional.changed));
             }
             for end in changed.into_iter().filter(|end| *end > done) {
                 let pane = self.shape.next(&self.slices, number, end - 1);

@@ -49,7 +49,7 @@ impl<S: Shape> Windowed<S> {
         let Some(open) = known.map(|known| &known.state) else {
             return Ran::Alone(1, chunk);
         };
-        let (number, passed) = (open.number, open.done.max(open.shown));
+        let (number, passed) = (open.number, open.done.max(open.provisional.shown));
         let arrival = self.watermarks.arrive(0, &None, &first, first.time, out);
         let in_time = |arrival: &Arrival| first.time > self.closed_by(arrival).max(passed);
         let (Some(arrival), Some(numbers)) =
@@ -70,9 +70,15 @@ impl<S: Shape> Windowed<S> {
                 self.slices.insert(place, Slice::new(opened));
             }
             if let Some(slice) = self.slices.get_mut(&place) {
-                let known = slice.summary.take();
-                let summary = Summary::add_rows(known, &self.content, &chunk, &numbers, row..next);
-                slice.summary = Some(summary);
+                slice.change_summary(|known| {
+                    Some(Summary::add_rows(
+                        known,
+                        &self.content,
+                        &chunk,
+                        &numbers,
+                        row..next,
+                    ))
+                });
             }
             if self.update_every.is_some() {
                 self.note_change(&None, place.1, now);

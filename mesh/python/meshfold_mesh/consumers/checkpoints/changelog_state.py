@@ -128,7 +128,7 @@ class ChangelogState:
             named = {name for record in commit.records for name in (*record.parts, *record.increments)}
             for name in parts.keys() - named:
                 parts.remove(name)
-            self._round = _Round(commit.position, {name: len(own) for name, own in parts.pieces.items()})
+            self._round = _Round(commit.position, parts.piece_counts())
         for record in commit.records:
             self._change_parts(record)
         if last.ends_round and self._round is not None:
@@ -206,9 +206,7 @@ class ChangelogState:
         """Return a commit that changes the state to these parts, which were captured with `rewrite`."""
         if not self.number:
             return self.copy(token, number, parts, outputs)
-        changed: dict[str, list[bytes] | None] = {
-            name: None for name in self.parts.pieces if name not in parts
-        }
+        changed: dict[str, list[bytes] | None] = {name: None for name in self.parts if name not in parts}
         increments: dict[str, list[bytes]] = {}
         for name, part in parts.items():
             if not isinstance(part, Increment):
@@ -226,7 +224,7 @@ class ChangelogState:
     def copy(self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]) -> Commit:
         """Return a commit with the same effect that needs no earlier one. It repeats all stored pieces."""
         whole: dict[str, list[bytes] | None] = {
-            name: [*self.parts.pieces[name], part.data] if isinstance(part, Increment) else [part]
+            name: [*self.parts.pieces_of(name), part.data] if isinstance(part, Increment) else [part]
             for name, part in parts.items()
         }
         return Commit(token, number, self.number, whole, {}, outputs, True, True, self.size_with(parts))

@@ -200,6 +200,7 @@ class DiskCheckpoints(Checkpoints):
             then()
 
         await self._committer.write([*rows, *own], values, written).wait()
+        self.state.parts.compress()
         if commit.ends_round:
             # After a failure, the next round deletes them.
             with contextlib.suppress(MeshfoldError):

@@ -242,6 +242,7 @@ class TaskChangelog:
                 self.rounds.record_commit(rewrite, stored_bytes, is_copy=is_copy)
                 self._record_commit(commit)
                 await self._copy.add(commit, stored_bytes, state)
+                state.parts.compress()
                 return
         raise self._not_stored()
 

@@ -41,6 +41,8 @@ _Call = tuple[asyncio.Future[Any], Callable[[sqlite3.Connection], object] | None
 
 _SETTINGS: Final = """
 PRAGMA page_size = 16384;
+-- The default again, because SQLite has converted it to a number of smaller pages.
+PRAGMA cache_size = -2000;
 PRAGMA locking_mode = EXCLUSIVE;
 PRAGMA secure_delete = OFF;
 """
