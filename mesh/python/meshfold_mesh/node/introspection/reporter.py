@@ -15,6 +15,7 @@ from meshfold_core.concurrency.problem_log import REJECTED
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.problems import Problems
 from meshfold_core.record_codec import NEWEST_LEVEL
+from meshfold_mesh.base.memory import memory_use
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.connection import BrokerConnection
@@ -65,6 +66,8 @@ if TYPE_CHECKING:
 
 __all__ = ("Reporter",)
 
+#: The part of its memory limit at which a node with consumers warns.
+MEMORY_WARNING_PART: Final = 0.75
 #: From this number of rows, their totals are cached, for one second per this many rows. Otherwise a console
 #: that polls every few seconds would use most of the node's CPU time.
 MANY_ROWS: Final = 1000
@@ -335,6 +338,7 @@ class Reporter:
             *(problem for kind, source in sources for problem in self._reported(kind, source)),
             *self._clock_check.problems(),
             *self._control_log_problems(),
+            *self._memory_problems(),
             *self._member_problems(),
             *self._bridge_problems(authorizer),
             *self._me.budgets.problems(),
@@ -354,6 +358,15 @@ class Reporter:
         for subject, text, fix, severity in problems.open():
             own_kind = ProblemKind.DECLARATION if subject.endswith(REJECTED) else kind
             yield Problem(own_kind, name, subject.removesuffix(REJECTED), f"{name}: {text}", fix, severity)
+
+    def _memory_problems(self) -> Iterator[Problem]:
+        """Warn before the state of consumers outgrows the memory. Without failover, nothing limits it."""
+        use = memory_use() if self._consumer_runtime.is_used else None
+        if use is not None and use.used_bytes >= MEMORY_WARNING_PART * use.limit_bytes:
+            name = self._me.name
+            text = f"{name} uses {use.used_bytes >> 20} of its {use.limit_bytes >> 20} MiB of memory"
+            fix = "give it more, let the keys of its pipelines `expire`, or move consumers to other nodes"
+            yield Problem(ProblemKind.NODE, name, "memory", text, fix, "warning")
 
     def _control_log_problems(self) -> Iterator[Problem]:
         """Report a voter whose control log is impaired, so that the mesh cannot lose its majority
