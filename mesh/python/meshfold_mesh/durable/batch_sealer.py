@@ -10,15 +10,13 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.base.converters import sent_description
 from meshfold_mesh.durable.client.entry_reader import RETRY_S
 from meshfold_mesh.durable.compression import compression_of
-from meshfold_mesh.durable.entry import (
-    EntryHeader,
-    Sealable,
-)
+from meshfold_mesh.durable.entry import EntryHeader, Sealable, pack
 from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
+from meshfold_security import Header
 from meshfold_security.seal import BatchFields
 from meshfold_security.stamps import Stamp, stamp_ms
 from meshfold_security.stored import stored_address
@@ -27,6 +25,8 @@ __all__ = ("BatchSealer",)
 
 #: A larger batch is stored in chunks.
 INLINE_BYTES_MAX: Final = 640 * 1024
+#: For a larger frame, decrypting the metadata again is a small part of the work.
+REMEMBERED_BYTES_MAX: Final = 16 * 1024
 
 
 class BatchSealer:
@@ -52,6 +52,8 @@ class BatchSealer:
         self._is_declared = is_declared
         #: whether this node has written a shreddable route since it started
         self.has_sealed_shreddable = False
+        #: the last small frame, and its metadata section
+        self._last = b"", b""
 
     def stamp(self, route: Route[Any]) -> Stamp | None:
         """Return a timestamp for `seal`, or None while keys are missing or the policy is too old."""
@@ -78,6 +80,11 @@ class BatchSealer:
             self._trust.require(Action.OWN, route)
             await asyncio.sleep(RETRY_S)
         return stamp
+
+    def last_metadata(self, frames: bytes) -> list[tuple[Header, bytes]] | None:
+        """Return the same as `FrameOpener.row_metadata` if a row has only the last frame."""
+        frame, meta = self._last
+        return [(Header.parse(frame), meta)] if frames == pack([frame]) else None
 
     def seal(
         self,
@@ -121,7 +128,10 @@ class BatchSealer:
         meta = envelope.wrap(batch.meta)
         payload = batch.payload
         if len(meta) + len(payload) <= INLINE_BYTES_MAX:
-            return [sealer.events(address, meta=meta, payload=payload, link=link, **fields).whole()]
+            frame = sealer.events(address, meta=meta, payload=payload, link=link, **fields).whole()
+            if len(frame) <= REMEMBERED_BYTES_MAX:
+                self._last = frame, meta
+            return [frame]
         frames = sealer.chunks(address, meta=meta, payload=payload, **fields)
         if len(meta) <= INLINE_BYTES_MAX:
             frames.append(sealer.events(address, meta=meta, payload=b"", **fields))

@@ -51,6 +51,9 @@ __all__ = ("NodeRoutes",)
 #: How long, in seconds, the first `publish` on a live route waits for its consumers to discover this node.
 ANNOUNCE_S: Final = 2.0
 
+#: An event, or a function that waits for room and then publishes it.
+type _Published[T] = Event[T] | Callable[[], Awaitable[Event[T]]]
+
 
 class NodeRoutes:
     """Implements the methods of `Node` and `NodeBridge` with the same names. It is thread-safe."""
@@ -61,6 +64,8 @@ class NodeRoutes:
         self._lock = threading.Lock()
         #: separate graphs that contain only the streams of durable routes
         self._tail_graphs: dict[str, Graph] = {}
+        #: the last `timeout` of `publish`, which seldom changes, and its seconds
+        self._last_timeout: tuple[Duration, float] = 0.0, 0.0
 
     def share(
         self,
@@ -111,43 +116,33 @@ class NodeRoutes:
     ) -> Reply[Event[T]]:
         """See `Node.publish`."""
         session = self._lifecycle.running()
-        check_route(r)
         # `explain_keywords` would cost a call for each event.
         if "timestamp" in envelope:
             raise TypeError("publish() has no parameter 'timestamp': use `time`")
-        timeout_s = to_seconds(timeout, "timeout")
-        bridge, publisher, stored = self._publisher_of(session, r, until)
-        if not envelope.get("parents"):
-            envelope = in_active_trace(session.diagnostics.recorder, envelope)
-        envelope = with_current_inputs(envelope)
+        given, timeout_s = self._last_timeout
+        if timeout is not given:
+            timeout_s = to_seconds(timeout, "timeout")
+            self._last_timeout = timeout, timeout_s
+        bridge, publisher, stored = self._publisher_of(session, check_route(r), until)
+        envelope = _with_causes(session, envelope)
         # Publishing before the coroutine starts keeps the events in call order.
         try:
             event = publisher.try_publish(r, value, **envelope)
         except WouldBlock:
             event = None
         level = until or _default_level(session)
-        waits = stored is not None and _waits_for_storage(bridge, until)
-        # With `linger`, the caller has passed `until` to flush the route.
-        if stored is not None and waits and event is not None and r.linger is None:
+        if stored is not None and event is not None and r.linger is None:
             wait = partial(stored.wait_for_event, level, event.seq, timeout_s)
             if until is not None:
                 # It flushes the route, and its error is logged, even if nobody awaits it.
-                reply = wait()
-                return DeferredReply(lambda: reply, event, session.scope.loop)
+                wait = partial(_same, wait())
             return DeferredReply(wait, event, session.scope.loop)
-
-        async def finish() -> Event[T]:
-            published = event or await publisher.apublish(r, value, **envelope)
-            if waits:
-                await bridge.reached(level, timeout_s)
-            elif stored is None and bridge.state != "ready":
-                try:
-                    await _wait_for_discovery(bridge, min(timeout_s, ANNOUNCE_S))
-                except MeshfoldError as error:
-                    raise_pending(error)
-            return published
-
-        return self._lifecycle.reply(finish())
+        published = event or partial(publisher.apublish, r, value, **envelope)
+        if stored is None:
+            return self._lifecycle.reply(_finish_live(published, bridge, timeout_s))
+        # With `linger`, the caller has passed `until` to flush the route.
+        awaited = level if _waits_for_storage(bridge, until) else None
+        return self._lifecycle.reply(_finish_durable(published, bridge, awaited, timeout_s))
 
     def publish_reading(
         self,
@@ -165,9 +160,7 @@ class NodeRoutes:
         session = self._lifecycle.running()
         require_corrections(session.me, check_route(r))
         timeout_s = to_seconds(timeout, "timeout")
-        if not given.get("parents"):
-            given = in_active_trace(session.diagnostics.recorder, given)
-        envelope: dict[str, Any] = dict(with_current_inputs(given))
+        envelope: dict[str, Any] = dict(_with_causes(session, given))
         reading = reading_id(r, own_id, value, envelope)
         share = self._durable_share(session, r, until)
 
@@ -222,7 +215,7 @@ class NodeRoutes:
         session = self._lifecycle.running()
         graph = session.me.graph
         timeout_s = to_seconds(timeout, "timeout")
-        envelope = with_current_inputs(in_active_trace(session.diagnostics.recorder, {}))
+        envelope = _with_causes(session, {})
         batch = ValueBatch(check_route(r), values, times, keys, envelope)
         bridge, publisher, stored = self._publisher_of(session, r, until)
         is_stored = stored is not None
@@ -394,6 +387,36 @@ class NodeRoutes:
         session = self._lifecycle.connected() if event.time < since_ns else None
         bridge = None if session is None else session.bridges.incoming.get(event.route.address)
         return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
+
+
+def _with_causes(session: Session, envelope: Envelope) -> Envelope:
+    """Return an envelope that continues the trace and the lineage of the calling code."""
+    if not envelope.get("parents"):
+        envelope = in_active_trace(session.diagnostics.recorder, envelope)
+    return with_current_inputs(envelope)
+
+
+def _same[T](value: T) -> T:
+    return value
+
+
+async def _finish_durable[T](
+    published: _Published[T], bridge: Publisher, level: Level | None, timeout_s: float
+) -> Event[T]:
+    event = await published() if callable(published) else published
+    if level is not None:
+        await bridge.reached(level, timeout_s)
+    return event
+
+
+async def _finish_live[T](published: _Published[T], bridge: Publisher, timeout_s: float) -> Event[T]:
+    event = await published() if callable(published) else published
+    if bridge.state != "ready":
+        try:
+            await _wait_for_discovery(bridge, min(timeout_s, ANNOUNCE_S))
+        except MeshfoldError as error:
+            raise_pending(error)
+    return event
 
 
 def _default_level(session: Session) -> Level:

@@ -146,7 +146,8 @@ class RouteIndexer:
             summary.generation = ""
         try:
             for row in rows:
-                for header, section in self._log.opener.row_metadata(self._route, row):
+                batches = self._log.sealer.last_metadata(row.frames)
+                for header, section in batches or self._log.opener.row_metadata(self._route, row):
                     block.add(header, section)
         except FrameRejected, KeyMissing, DecodeError:
             block.is_valid = False

@@ -56,7 +56,10 @@ class _State(Enum):
 
     @property
     def is_verified(self) -> bool:
-        return self in (_State.SENDING, _State.UNCHECKED)
+        return self in _VERIFIED
+
+
+_VERIFIED: Final = (_State.SENDING, _State.UNCHECKED)
 
 
 class OutboxSender:
@@ -136,7 +139,7 @@ class OutboxSender:
             outbox.confirm_written()
             await outbox.until(lambda: outbox.confirmed < outbox.written)
         while True:
-            await outbox.until(lambda: not self._state.is_verified or outbox.sent < outbox.sendable)
+            await outbox.until(self._has_work)
             await self._log.policy_sync.wait_until_online()
             self.writer.record_sent()
             try:
@@ -146,6 +149,14 @@ class OutboxSender:
             except MeshfoldError as error:
                 await asyncio.sleep(self._record_failure(error))
             outbox.notify()
+
+    def _has_work(self) -> bool:
+        """Return whether it has to verify or to send. Each change of the outbox calls it."""
+        state, outages = self._entered
+        if state not in _VERIFIED or outages != self._log.jetstream.outages:
+            return True
+        outbox = self._outbox
+        return outbox.sent < outbox.sendable
 
     def _record_failure(self, error: MeshfoldError) -> float:
         """Return the seconds before the next attempt."""
