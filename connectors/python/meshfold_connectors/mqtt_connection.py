@@ -36,12 +36,15 @@ KEEP_ALIVE_S: Final = 15
 #: and that one read of the socket consumes.
 IN_FLIGHT_MAX: Final = 2048
 RECEIVED_BYTES_MAX: Final = 16 * 1024 * 1024
+READ_AHEAD_BYTES: Final = 16 * 1024
 #: While messages accumulate: the longest pause between two reads of a busy socket, and the shortest silence
 #: which shows that the broker waits for acknowledgements. In seconds.
 GATHER_S: Final = 0.1
 SILENCE_S_MIN: Final = 0.002
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
+_RETAIN_BIT: Final = 0b1
 _QOS_BITS: Final = 0b110
+_DUP_BIT: Final = 0b1000
 
 
 def broker_endpoint(url: str, tls: Tls | None) -> Endpoint:
@@ -101,22 +104,53 @@ class _ClosingSocket(ssl.SSLSocket):
 
 
 class _Client(paho.Client):
-    """Leaves the properties of messages to `split_properties`. paho has no public hook for that.
+    """Reads ahead, and decodes the usual messages itself. paho has no public hook for that.
 
-    A version of paho without these private names parses the properties itself.
+    It would make three system calls and a hundred objects for each. A version of paho without these private
+    names does all the work.
     """
 
-    #: those of the message that is being delivered, unless paho has parsed them
+    #: those of the message that paho is delivering, unless it has parsed them
     user_properties: list[tuple[str, str]] | None = None
+    #: gets the messages that paho does not pass to `on_message`
+    on_decoded: Callable[[Message], None]
+    _ahead = memoryview(b"")
+
+    @property
+    def has_read_ahead(self) -> bool:
+        """Whether bytes wait that the socket no longer has."""
+        # A WebSocket has the method of a TLS socket, too.
+        pending = getattr(self.socket(), "pending", None)
+        return bool(self._ahead) or (pending is not None and pending() > 0)
+
+    def _sock_recv(self, bufsize: int) -> bytes:
+        ahead = self._ahead or memoryview(super()._sock_recv(max(bufsize, READ_AHEAD_BYTES)))
+        self._ahead = ahead[bufsize:]
+        return bytes(ahead[:bufsize])
 
     def _handle_publish(self) -> MQTTErrorCode:
-        with contextlib.suppress(AttributeError, KeyError, TypeError):
-            if self.protocol == paho.MQTTv5:
-                received = self._in_packet
-                has_id = bool(received["command"] & _QOS_BITS)
-                packet, self.user_properties = split_properties(bytes(received["packet"]), has_id=has_id)
-                received["packet"] = bytearray(packet)
-        return super()._handle_publish()
+        is_v5 = self.protocol == paho.MQTTv5
+        try:
+            flags, packet = self._in_packet["command"], bytes(self._in_packet["packet"])
+            qos = (flags & _QOS_BITS) >> 1
+            if is_v5:
+                packet, self.user_properties = split_properties(packet, has_id=qos > 0)
+        except AttributeError, KeyError, TypeError:
+            return super()._handle_publish()
+        id_at = 2 + int.from_bytes(packet[:2])
+        id_end = id_at + 2 * (qos > 0)
+        # One byte remains of the properties.
+        payload_at = id_end + is_v5
+        if qos > 1 or id_at == 2 or payload_at > len(packet):
+            # paho has the handshake of QoS 2, and rejects what is malformed.
+            self._in_packet["packet"] = bytearray(packet)
+            return super()._handle_publish()
+        topic, mid = packet[2:id_at].decode(), int.from_bytes(packet[id_at:id_end])
+        retain, dup = bool(flags & _RETAIN_BIT), bool(flags & _DUP_BIT)
+        self.on_decoded(
+            Message(topic, packet[payload_at:], mid, qos, retain, dup, self.user_properties or None)
+        )
+        return MQTTErrorCode.MQTT_ERR_SUCCESS
 
 
 class MqttConnection:
@@ -150,6 +184,7 @@ class MqttConnection:
         client.on_connect = self._on_connect
         client.on_disconnect = self._on_disconnect
         client.on_message = self._on_message
+        client.on_decoded = self._add
         client.on_subscribe = client.on_unsubscribe = self._on_answer
         client.on_publish = self._on_published
         #: the messages that have arrived. The consumer removes those that it takes
@@ -189,7 +224,7 @@ class MqttConnection:
         self._ended = self._ended or f"closed the connection{reason}"
 
     def _on_message(self, client: object, data: object, message: paho.MQTTMessage) -> None:
-        self.messages.append(
+        self._add(
             Message(
                 message.topic,
                 bytes(message.payload),
@@ -198,9 +233,12 @@ class MqttConnection:
                 message.retain,
                 message.dup,
                 self.client.user_properties or getattr(message.properties, "UserProperty", None),
-                message.qos > 0 and not message.dup and self._packet_ids.has_skipped(message.mid),
             )
         )
+
+    def _add(self, message: Message) -> None:
+        follows_loss = message.qos > 0 and not message.dup and self._packet_ids.has_skipped(message.mid)
+        self.messages.append(message._replace(follows_loss=True) if follows_loss else message)
         self._packets += 1
 
     def _on_answer(
@@ -306,7 +344,7 @@ class MqttConnection:
         while len(self.messages) < IN_FLIGHT_MAX and size_bytes < RECEIVED_BYTES_MAX:
             packets = self._packets
             self._check(client.loop_read())
-            if self._packets == packets and not self._has_decrypted_bytes():
+            if self._packets == packets and not client.has_read_ahead:
                 break
             size_bytes += len(self.messages[-1].payload) if self.messages else 0
         if client.want_write():
@@ -331,11 +369,6 @@ class MqttConnection:
     def _cork(self, is_corked: bool) -> None:
         if isinstance(connection := self.client.socket(), socket.socket) and sys.platform == "linux":
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, is_corked)
-
-    def _has_decrypted_bytes(self) -> bool:
-        # A WebSocket has this method, too.
-        pending = getattr(self.client.socket(), "pending", None)
-        return pending is not None and pending() > 0
 
     @property
     def has_ended(self) -> bool:
