@@ -264,3 +264,28 @@ def test_a_table_is_bounded_and_has_the_same_rows_after_each_restart():
         assert all(own.identity in table or table.may_have_forgotten(own) for own in readings[:number])
     assert not table.may_have_forgotten(ReadingId.of(1, None, "k1", 50, b""))
     assert not table.may_have_forgotten(ReadingId.of(1, None, "other", 5, b""))
+
+
+@pytest.mark.parametrize("device", [None, "d"])
+async def test_a_new_pipeline_does_not_wait_for_a_node_that_has_only_corrected(simulated_mesh, device):
+    await simulated_mesh.apply(RULES)
+    north = await simulated_mesh.start("north")
+    office = await simulated_mesh.start("office")
+    times = [AT + half * HOUR // 2 for half in range(7)]
+    readings = [await north.publish(KWH, 1.0, time=at, device=device, until="broker") for at in times]
+    await office.replace(KWH, readings[2].id, 5.0)
+    await office.withdraw(KWH, readings[4].id)
+    await office.replace(KWH, readings[0].id, 3.0)
+    hours = mf.route("north/meter/hours", float, retention="90d")
+    north.pipe(KWH).tumbling_window("1h", aggregate=mf.sum_()).into(hours, name="hours")
+    await simulated_mesh.advance(5)
+    assert [(event.value, event.taints) for event in await north.history(hours)] == [
+        (4.0, []),
+        (6.0, []),
+        (1.0, []),
+    ]
+    await office.replace(KWH, readings[5].id, 2.0)
+    await simulated_mesh.advance(10)
+    assert await values(north, hours) == [4.0, 6.0, 2.0]
+    status = await simulated_mesh.status()
+    assert (status.problems, status.warnings) == ([], [])

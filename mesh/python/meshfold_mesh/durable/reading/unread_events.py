@@ -21,7 +21,7 @@ from meshfold_mesh.durable.known_summaries import Block
 from meshfold_mesh.durable.offset import PRODUCERS_MAX
 from meshfold_mesh.durable.summary import BlockSummary
 from meshfold_mesh.protocol.store import RouteState, StreamOffset
-from meshfold_native import STORE_PRODUCER, Report, batch_order, push_progress, report_gaps
+from meshfold_native import STORE_PRODUCER, Report, batch_corrections, batch_order, push_progress, report_gaps
 
 __all__ = (
     "CLOCK_SET_NS",
@@ -85,6 +85,14 @@ def has_one_writer(routes: Sequence[Route[Any]], states: Mapping[str, RouteState
     route, *others = routes
     state = states.get(route.address)
     return not (others or route.placeholders or route.addr.site or (state and state.writers > 1))
+
+
+def _has_only_corrections(batch: Batch) -> bool:
+    """No result may wait for the producer of such a batch, because corrections advance no watermark."""
+    try:
+        return len(batch_corrections(batch.meta)) == batch.count
+    except DecodeError:
+        return False
 
 
 @dataclass(slots=True)
@@ -158,7 +166,9 @@ class StoredTimes:
             section.own[batch.source] = batch.last_seq
         else:
             section.end = batch.stored_ns, batch.seq
-        if len(producers) < PRODUCERS_MAX or batch.producer in producers:
+        if batch.producer not in producers and _has_only_corrections(batch):
+            self.reordered.add(batch.route)
+        elif len(producers) < PRODUCERS_MAX or batch.producer in producers:
             producers[batch.producer] = self._input_time(batch)
         self._add_times(section, batch)
 
@@ -193,7 +203,9 @@ class StoredTimes:
     def add_first(self, batch: Batch) -> None:
         """Add the batch before the offset."""
         if batch.count:
-            self.producers[batch.route].setdefault(batch.producer, self._input_time(batch))
+            producers = self.producers[batch.route]
+            if not _has_only_corrections(batch):
+                producers.setdefault(batch.producer, self._input_time(batch))
             # Its order among the others is not known.
             self.reordered.add(batch.route)
             self._add_times(self.sections[0], batch)

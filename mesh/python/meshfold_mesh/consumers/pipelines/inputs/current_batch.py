@@ -33,9 +33,8 @@ class CurrentBatch(Struct, eq=False):
         batch = self.batch
         if not self.items or not self.items[0].events:
             return UnfinishedRange(batch.source, batch.first_seq + batch.seen, batch.last_seq, batch.seq)
-        return UnfinishedRange(
-            batch.source, self.items[0].events[0].seq, self.items[-1].events[-1].seq, batch.seq
-        )
+        last = next(item for item in reversed(self.items) if item.events)
+        return UnfinishedRange(batch.source, self.items[0].events[0].seq, last.events[-1].seq, batch.seq)
 
     @property
     def plain_events(self) -> list[Event[Any]]:

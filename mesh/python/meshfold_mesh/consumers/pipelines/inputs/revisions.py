@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
+from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CurrentVersions
 from meshfold_mesh.consumers.pipelines.inputs.unread_inputs import UnreadInputs
@@ -26,7 +27,8 @@ from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.history.corrections import add_corrections, collect_corrections
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
-from meshfold_native import correction_indices, without_revisions
+from meshfold_mesh.durable.reading.unread_events import RouteReport
+from meshfold_native import Report, correction_indices, without_revisions
 
 __all__ = ("InputRevisions",)
 
@@ -82,6 +84,17 @@ class InputRevisions:
 
     def items(self, route: Route[Any], item: WorkItem) -> list[WorkItem]:
         """Return the work items for some events of an input."""
+        items = self._items(route, item)
+        # An earlier run may have ended between the events and the report.
+        is_backlog = self._backlogs.get(route) or self._graph.head.is_replaying
+        if is_backlog and items and item.events and _is_of_corrector(event := item.events[0]):
+            # Its corrections have entered as ordinary events, but no result may wait for further ones.
+            ended = Report().stopped().retired(self._began_ns).encode()
+            report = RouteReport(event.route, event.producer, ended)
+            items.append(WorkItem([], action=partial(report.push, self._graph.graph, route)))
+        return items
+
+    def _items(self, route: Route[Any], item: WorkItem) -> list[WorkItem]:
         graph = self._graph
         events = item.events
         repaired = graph.repairs.out_of_order(route, events)
@@ -107,6 +120,12 @@ class InputRevisions:
             else:
                 items.append(replace(item, events=alike))
         return items
+
+
+def _is_of_corrector(event: Event[Any]) -> bool:
+    """Return whether an event corrects the reading of another producer. Its own publishes nothing else."""
+    is_reading = event.operator is None and event.result_id is None
+    return is_reading and event.replaces is not None and parse_event_id(event.replaces)[0] != event.producer
 
 
 def _current(backlog: CurrentVersions, event: Event[Any], *, is_usable: bool) -> list[Event[Any]]:
