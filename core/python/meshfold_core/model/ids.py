@@ -4,14 +4,17 @@ An id has 52 characters: the base32 encoding of the producer, incarnation, route
 """
 
 import base64
-import binascii
+import re
 import struct
 
 from meshfold_core.errors import WiringError
 
 __all__ = ("event_id", "parse_event_id")
 
-_TEXT_LENGTH = 52
+#: The last character has one bit of the id, and four that are zero.
+_CANONICAL = re.compile("[a-z2-7]{51}[aq]")
+#: `int` decodes base32 ten times as fast as `base64` does, but has other digits.
+_AS_DIGITS = str.maketrans("abcdefghijklmnopqrstuvwxyz234567", "0123456789abcdefghijklmnopqrstuv")
 
 
 def event_id(producer: bytes, incarnation: bytes, route_tag: bytes, seq: int) -> str:
@@ -33,18 +36,13 @@ def parse_event_id(text: str) -> tuple[bytes, bytes, bytes, int]:
 
     :raises WiringError: if `text` is not an event id in canonical form
     """
-    try:
-        if len(text) != _TEXT_LENGTH or not text.isascii():
-            raise ValueError
-        raw = base64.b32decode(text.upper() + "====")
-        producer, incarnation, route_tag, seq = struct.unpack(">8s8s8sQ", raw)
-        if event_id(producer, incarnation, route_tag, seq) != text:
-            raise ValueError
-    except ValueError, binascii.Error:
+    if not _CANONICAL.fullmatch(text):
         raise WiringError(
             f"{text[:60]!r} is not an event id",
             fix="copy one from `event.id` or `meshfold route latest`"
             + (", or select by route with `meshfold why --route`" if "/" in text else ""),
             item=text,
-        ) from None
+        )
+    raw = (int(text.translate(_AS_DIGITS), 32) >> 4).to_bytes(32)
+    producer, incarnation, route_tag, seq = struct.unpack(">8s8s8sQ", raw)
     return producer, incarnation, route_tag, seq

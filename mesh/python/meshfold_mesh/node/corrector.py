@@ -20,6 +20,7 @@ from meshfold_core.model.versions import CORRECTIONS_LEVEL, WITHDRAWN, first_id
 from meshfold_mesh.base.producer_keys import tags_of
 from meshfold_mesh.durable.entry import ProducerId
 from meshfold_mesh.durable.history.corrections import collect_corrections
+from meshfold_mesh.durable.history.index import RouteIndex
 from meshfold_mesh.durable.history.lookup import EventLookup, StoredEvent
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
@@ -115,18 +116,22 @@ class Corrector:
             if reading.producer == self._me.graph.producer:
                 return reading
         scanner = await self._routes.value_scanner(await self._route_of(route, given, timeout_s), timeout_s)
-        stored = await _look_up(scanner, given)
+        stored, index = await _look_up(scanner, given)
         if isinstance(stored, str):
             why = _MISSING.get(stored, "it may not be uploaded yet")
             raise ConfigError(f"{scanner.route.text} has no event {given}; {why}", item="event")
-        first = stored if stored.event.replaces is None else await _look_up(scanner, stored.event.replaces)
+        first: StoredEvent | str = stored
+        if stored.event.replaces is not None:
+            first, index = await _look_up(scanner, stored.event.replaces)
         producer_id = None
         if not isinstance(first, str):
             stored = first
             if first.seed:
                 seed, group = tags_of(first.seed)
                 producer_id = ProducerId(seed, first.event.incarnation, group)
-        version = await scanner.run(lambda: _newest_version(scanner, stored.event))
+        # If the broker loses data, the next attempt needs a new index.
+        indexes = iter([index])
+        version = await scanner.run(lambda: _newest_version(scanner, next(indexes, None), stored.event))
         return _checked(StoredReading(scanner.route, stored.event, version, producer_id))
 
     def _is_offline(self, route: Route[Any]) -> bool:
@@ -261,15 +266,16 @@ def _checked(reading: StoredReading) -> StoredReading:
     return reading
 
 
-async def _look_up(scanner: Scanner, event_id: str) -> StoredEvent | str:
-    """Return an event, or the reason why it is missing."""
+async def _look_up(scanner: Scanner, event_id: str) -> tuple[StoredEvent | str, RouteIndex | None]:
+    """Return an event or the reason why it is missing, and the index of its route."""
     events: list[StoredEvent] = []
-    missing = await EventLookup(scanner, [event_id], payloads=False).run(events.append)
-    return events[0] if events else missing[event_id]
+    lookup = EventLookup(scanner, [event_id], payloads=False)
+    missing = await lookup.run(events.append)
+    return events[0] if events else missing[event_id], lookup.index
 
 
-async def _newest_version(scanner: Scanner, event: Event[Any]) -> int:
-    if (index := await scanner.index()) is None:
+async def _newest_version(scanner: Scanner, index: RouteIndex | None, event: Event[Any]) -> int:
+    if index is None and (index := await scanner.index()) is None:
         return event.version
     versions, _ = await collect_corrections(scanner, index, Selection(event.time, event.time + 1, event.key))
     return (versions.newest(event) or event).version

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -64,6 +64,7 @@ class NodeReadings:
         self._me = me
         self._routes = routes
         self._corrector = corrector
+        self._room = me.graph.flow.room
         self._writers: dict[str, ReadingWriter] = {}
         #: by address, while a task works on them
         self._calls: dict[str, list[_Call]] = {}
@@ -122,9 +123,7 @@ class NodeReadings:
                 raise _closed(share)
 
         async def publish(value: object, envelope: dict[str, Any]) -> Event[Any]:
-            if not self._me.graph.flow.room(share.route):
-                await seal()
-            return await self._publish(share, value, envelope)
+            return await self._publish(share, value, envelope, seal)
 
         outbox = share.outbox
         await poll_until(lambda: share.state == "closed" or (outbox.is_open and share.writer.can_seal))
@@ -151,10 +150,18 @@ class NodeReadings:
         await written.wait()
         return outcomes
 
-    async def _publish(self, share: DurablePublisher, value: object, envelope: dict[str, Any]) -> Event[Any]:
-        graph = self._me.graph
-        await poll_until(lambda: graph.flow.room(share.route))
-        event = publish_version(graph, share.route, value, envelope)
+    async def _publish(
+        self,
+        share: DurablePublisher,
+        value: object,
+        envelope: dict[str, Any],
+        make_room: Callable[[], Awaitable[None]] | None = None,
+    ) -> Event[Any]:
+        if not self._room(share.route):
+            if make_room is not None:
+                await make_room()
+            await poll_until(lambda: self._room(share.route))
+        event = publish_version(self._me.graph, share.route, value, envelope)
         share.attribution.count()
         return event
 

@@ -10,6 +10,7 @@ from meshfold_core.model.versions import CORRECTIONS_LEVEL, CurrentVersions
 from meshfold_mesh.base.producer_keys import RunKey, SeedKey, run_key
 from meshfold_mesh.delivery.batch import NO_SEED, Batch
 from meshfold_mesh.durable.history.corrections import collect_corrections
+from meshfold_mesh.durable.history.index import RouteIndex
 from meshfold_mesh.durable.history.scanner import Scanner
 from meshfold_mesh.durable.history.selection import Selection
 from meshfold_mesh.durable.known_summaries import Block
@@ -58,6 +59,8 @@ class EventLookup:
         self._has_expired = False
         #: after `erased`: the ids of the results that were replaced or withdrawn
         self.obsolete: set[str] = set()
+        #: after `run`: the index that it has used, unless the route is not stored
+        self.index: RouteIndex | None = None
 
     async def run(self, take: Callable[[StoredEvent], object]) -> dict[str, Missing]:
         """Pass each event that is found to a function, and return why the others are missing.
@@ -104,7 +107,8 @@ class EventLookup:
 
     async def _run(self, take: Callable[[StoredEvent], object]) -> None:
         scanner = self._scanner
-        if (index := await scanner.index()) is None:
+        index = self.index = await scanner.index()
+        if index is None:
             return
         state = index.states[scanner.route.address]
         if state.delivery == "latest":
