@@ -80,6 +80,7 @@ async def test_an_entry_takes_few_calls_and_shares_its_signature_check(
     entries = DEVICES * ROUNDS
     assert calls["Deduplicator.add_next"] + calls["Deduplicator.add"] >= entries
     assert sum(signatures) + calls["Opener.verify_stored"] <= entries / 4
+    assert not calls["GraphRunner._capture"], "small entries without results need no checkpoint yet"
     assert calls.total() / entries <= calls_max, calls.most_common(20)
 
 

@@ -28,7 +28,6 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.batch_decoder import BatchDecoder, DecodedBatch
-from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold_mesh.consumers.dead_letter_accounts import DeadLetterAccounts
 from meshfold_mesh.consumers.dead_letters import TOO_LATE, DeadLetterRecord
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
@@ -654,7 +653,7 @@ class TaskInputs(ABC):
                 self._count_invalid(batch, events, was_delivered=False)
         for item in items:
             graph.dead.remove_those_of(item.events)
-        size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
+        size_bytes = len(batch.meta) + len(batch.payload or b"")
         current.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
         if decoded.error and graph.spec.reads_progress:
             report = Report().gap(Gap("dead_letter", None, graph.input_time(batch))).encode()
@@ -691,7 +690,7 @@ class TaskInputs(ABC):
         account.offered += batch.count
         account.delivered += batch.count
         accounts.rate.record(self._clock.mono_ns(), batch.count, None)
-        size_bytes = 1 + len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
+        size_bytes = 1 + len(batch.meta) + len(batch.payload or b"")
         self._batches.append(CurrentBatch(batch, stream_offset, [WorkItem(events)], size_bytes))
         return True
 
