@@ -105,6 +105,7 @@ class Postgres:
     connection_settings = ("url", "password", "tls", "insecure")
     example_connection: ClassVar[Mapping[str, object]] = {"url": "postgresql://example@NAME/example"}
     corrections = True
+    is_atomic = True
 
     def __init__(
         self,

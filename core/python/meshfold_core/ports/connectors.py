@@ -350,6 +350,9 @@ class Sink(Protocol):
     attribute to None if the sink can pass corrections on, but only its user knows whether they are wanted.
     A rewind then also sends it the withdrawals.
 
+    If its attribute `is_atomic` is true, a withdrawn result is in one write with those that take its place,
+    even if that exceeds `batch`.
+
     A sink can have an attribute `is_disconnected`, which is true if its peer has closed the idle connection.
     The node then reopens it before the next write, which is no failure.
     """

@@ -60,6 +60,7 @@ class SinkQueue:
     :param on_given_up: finishes a run of one event, with the reason
     :param what: the sink's name in messages
     :param counters: counts the `handled` events and the `failed` writes
+    :param is_atomic: whether a write is one transaction, so that it gets a run with withdrawals as a whole
     """
 
     def __init__(
@@ -75,7 +76,9 @@ class SinkQueue:
         on_given_up: Callable[[EventRun, str], None],
         what: str,
         counters: Counter[str],
+        is_atomic: bool = False,
     ) -> None:
+        self._is_atomic = is_atomic
         self._recorder = recorder
         self._scope = scope.child("writes")
         self._shutdown = shutdown
@@ -169,13 +172,17 @@ class SinkQueue:
         queue = self._queue
         room = most = queue[0].most
         self.taken = []
-        while room and queue and queue[0].most == most:
+        while room > 0 and queue and queue[0].most == most:
             run = queue.popleft()
-            if len(run.events) > room:
+            if len(run.events) > room and not (most == self._most and self._is_indivisible(run)):
                 queue.appendleft(replace(run, events=run.events[room:]))
                 run.events = run.events[:room]
             room -= len(run.events)
             self.taken.append(run)
+
+    def _is_indivisible(self, run: EventRun) -> bool:
+        """A pipeline publishes a withdrawal in one batch with the results that take its place."""
+        return self._is_atomic and any(event.withdrawn for event in run.events)
 
     async def _work(self) -> None:
         now = self._scope.loop.time

@@ -300,6 +300,7 @@ class SinkRunner(HandlerRunner):
             on_given_up=self._given_up,
             what=what,
             counters=self._state.counters,
+            is_atomic=getattr(self._task.sink, "is_atomic", False),
         )
         return self._queue
 

@@ -362,14 +362,16 @@ async def _check_rewind(
     return _Rewind(effects, "; ".join(filter(None, warnings)))
 
 
-async def _rewind_lines(
-    client: Node, tasks: Sequence[ListedTask], since_ns: int, limits: RewindLimits
-) -> list[str]:
+async def _list_changes(
+    call: Invocation, client: Node, tasks: Sequence[ListedTask], since_ns: int, limits: RewindLimits
+) -> None:
     try:
         listed = await list_differences(client, tasks, since_ns, limits.until_ns, limits)
     except MeshfoldError as error:
-        return [f"the values that would change cannot be listed: {error.what}"]
-    return difference_lines(listed, of_rewind=True)
+        what = f"the values that would change cannot be listed: {error.what}"
+        call.emit({"name": consumer_of(tasks[0]).name, "error": what}, lambda _: [what])
+    else:
+        call.emit(msgspec.to_builtins(listed), lambda _: difference_lines(listed, of_rewind=True))
 
 
 def _seek(
@@ -395,9 +397,8 @@ def _seek(
         if action == "seek_backward":
             more, warning = await _check_rewind(client, tasks, since_ns or 0, limits)
             effects += more
-            if tasks[0].kind == "pipeline" and not (yes or call.as_json):
-                lines = await _rewind_lines(client, tasks, since_ns or 0, limits or RewindLimits())
-                call.emit(lines, list)
+            if tasks[0].kind == "pipeline" and not yes:
+                await _list_changes(call, client, tasks, since_ns or 0, limits or RewindLimits())
         elif action == "seek_forward" and any(task.progress.is_recomputing for task in tasks):
             warning = "if it is still replaying, its earlier results stay until you rewind it again"
         elif action == "seek_forward" and since_ns is not None:
@@ -534,7 +535,7 @@ def rewind(
     A handler or a sink receives the events from `--since` on again. A pipeline rebuilds its state from all
     stored input, recomputes its results from that time on with the present program, and publishes those that
     differ as corrections. Later pipelines, sinks and other sites follow by themselves. Results whose input
-    has expired stay. Without `--yes`, the command only lists the values that would change.
+    has expired stay. Without `--yes`, the command only lists the values that would change, also as JSON.
 
     It reopens the closed period of this consumer from `--since` on, but none downstream. With `--until`,
     `--device` or `--key`, it corrects those results once, and the period stays closed.

@@ -1,15 +1,18 @@
 """`Past`: which of a task's earlier results a repair may change. This module uses no network and no clock."""
 
+import math
 from typing import Final
 
 import msgspec
 
-from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Range
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Range
 
 __all__ = ("Past",)
 
 #: The most steps of `Past.oldest`.
 STEPS_MAX: Final = 8
+#: The most windows of one key between two times of `Past.grids_ns`.
+GRID_WINDOWS_MAX: Final = 2048
 
 
 class Past(msgspec.Struct, omit_defaults=True):
@@ -40,6 +43,21 @@ class Past(msgspec.Struct, omit_defaults=True):
     rewind_limits: Range | None = None
     #: by the address of an output: the times of the first and the last result of its replay so far
     replayed_ns: dict[str, tuple[int, int]] = {}
+    #: by the address of an output whose windows have had several widths: a multiple of those
+    grids_ns: dict[str, int] = {}
+
+    def record_widths(self, address: str, before_ns: int, after_ns: int) -> None:
+        """Record that the windows of an output have got another width."""
+        for grid_ns in (self.grids_ns.get(address, before_ns), before_ns):
+            if 0 < (common_ns := math.lcm(grid_ns, after_ns)) <= GRID_WINDOWS_MAX * min(before_ns, after_ns):
+                self.grids_ns[address] = min(common_ns, LAST_NS)
+                return
+
+    def between_windows(self, address: str, time_ns: int) -> Range:
+        """Return the shortest range around a time that divides no tumbling window of any version."""
+        grid_ns = self.grids_ns.get(address, 1)
+        since_ns = time_ns - time_ns % grid_ns
+        return Range(ALL_KEYS, max(FIRST_NS, since_ns), min(LAST_NS, since_ns + grid_ns - 1))
 
     def record_time(self, time_ns: int, stored_ns: int) -> None:
         """Record the time of an event that was not stored before `stored_ns`."""

@@ -12,6 +12,11 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.pipelines.corrections.change_groups import (
+    GROUP_BYTES_MAX,
+    change_groups,
+    size_of,
+)
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change
 from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome
 from meshfold_mesh.consumers.ranges import Keys, Range, key_text
@@ -36,7 +41,9 @@ class PendingChanges:
         self._graph = graph
         self._output = output
         self._counters = counters
-        self._changes = deque(outcome.changes)
+        self._changes = deque(change_groups(outcome.changes))
+        #: Each checkpoint then has one batch, so that no group is divided.
+        self._has_groups = len(self._changes) < len(outcome.changes)
         self._present = deque(outcome.present)
         self._changed_keys = {key_text(own.event) for own in outcome.changes if outcome.present}
         #: the last results of the keys whose present state a further repair has to publish
@@ -63,15 +70,18 @@ class PendingChanges:
         :param keeps_origins: whether a final result names the origins of the provisional one
         """
         changes: list[Change] = []
+        room_bytes = min(room_bytes, GROUP_BYTES_MAX) if self._has_groups else room_bytes
         while not self.is_done and (
             not changes
-            or (len(changes) < CHANGES_MAX and room_bytes > 0)
+            or (
+                len(changes) < CHANGES_MAX and room_bytes > size_of(self._changes[0] if self._changes else ())
+            )
             # A result that stays is published together with the erasure of its earlier versions.
-            or (self._changes and _follows(changes[-1], self._changes[0]))
+            or (self._changes and _follows(changes[-1], self._changes[0][0]))
         ):
-            more = [self._changes.popleft()] if self._changes else self._next_present(overtaken, later_keys)
+            more = self._changes.popleft() if self._changes else self._next_present(overtaken, later_keys)
             changes += more
-            room_bytes -= sum(own.event.payload_size + 256 for own in more)
+            room_bytes -= size_of(more)
         finals, updates = self._publish(changes)
         self._counters["corrected"] += len(changes) - len(finals)
         outputs = [

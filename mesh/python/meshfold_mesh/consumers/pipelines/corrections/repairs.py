@@ -479,6 +479,8 @@ class Repairs:
                 end_ns = min(end_ns, oldest_ns - 1)
             if self._states is not None and not is_marking:
                 end_ns = max(end_ns, self._states.wrong_until_ns + 1, *(own.cause_ns + 1 for own in taken))
+            if is_rewound:
+                end_ns = self.past.between_windows(address, end_ns).until_ns
             if end_ns < now_ns + FUTURE_NS:
                 results = results._replace(until_ns=min(results.until_ns, end_ns))
             final = self._final(address, results.keys)

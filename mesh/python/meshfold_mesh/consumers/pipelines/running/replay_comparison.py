@@ -141,6 +141,8 @@ class ReplayComparison:
 
         rest_ns = min(last_ns, final.least_of(keys)) + 1
         await self._compare(store, output, Range(keys, max(since_ns, rest_ns), until_ns), is_selected)
+        if first_ns <= last_ns:
+            first_ns = repairs.past.between_windows(address, first_ns).since_ns
         repairs.invalidate_rewound(address, Range(keys, max(since_ns, first_ns), min(until_ns, last_ns)))
         earlier_ns = max(0, self._withdrawable.since_ns)
         repairs.invalidate_rewound(address, Range(keys, earlier_ns, min(until_ns, first_ns - 1)))
@@ -200,6 +202,7 @@ class ReplayComparison:
         missing = self._missing(output)
         expired = [Range.of_gap(gap) for gap in stored.expired]
         withdrawable_ns = self._withdrawable.since_ns
+        silences = self._state.commands.gaps.silences()
         width_ns = window_ns(self._state.graph)
 
         def is_permitted(change: Change) -> bool:
@@ -211,6 +214,13 @@ class ReplayComparison:
                 return True
             lacking = [own for own in missing if own.keys.has(key) and own.since_ns <= event.time]
             if change.kind == "replacement":
+                if is_partial(change.stored) and not is_partial(event):
+                    # The replay may have had nothing of a silent device.
+                    return not any(
+                        own.since_ns <= event.time
+                        for own in silences
+                        if own.keys.has(key) or not event.device
+                    )
                 return not (is_partial(event) and (lacking or event.time < withdrawable_ns))
             first_ns = min(span_of(event)[0], event.time - width_ns)
             return event.time >= withdrawable_ns and all(own.until_ns < first_ns for own in lacking)
