@@ -48,6 +48,7 @@ STOPPED_RECORDS: Final = (
 #: Records of earlier levels that this release does not read.
 OBSOLETE_RECORDS: Final = (
     "record control.signer",
+    "record pipeline.combined_results",
     "record pipeline.kept_results",
     "record pipeline.rewind_backlog",
 )

@@ -373,10 +373,9 @@ def test_a_gap_that_a_new_gateway_has_filled_is_repaired(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("restarts", [True, False])
 @pytest.mark.parametrize("is_replaced", [True, False])
-def test_a_rewind_taints_the_totals_of_the_time_without_a_gateway(
+def test_the_totals_of_the_time_without_a_gateway_are_tainted(
     tmp_path: Path, is_replaced: bool, restarts: bool
 ) -> None:
-    """A retirement alone taints the results at once, so it needs no rewind."""
     (file := tmp_path / "gateway.toml").write_text(GATEWAY)
 
     async def centre(node: mf.Node, stop: asyncio.Event) -> None:
@@ -402,7 +401,7 @@ def test_a_rewind_taints_the_totals_of_the_time_without_a_gateway(
         verbs: list[str] = []
         while found := await findings(mesh):
             verbs.append(await follow(mesh, found[0]))
-        assert sorted(verbs) == ["accept-loss"] * 2 + ["rewind"] * is_replaced
+        assert sorted(verbs) == ["accept-loss"] * 2
         after = ["marked"] * 3 + [11] if is_replaced else [1] * 4
         assert (await rows(mesh, TOTALS))[:7] == [11, "marked", "marked", *after]
 

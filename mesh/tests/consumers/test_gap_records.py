@@ -109,3 +109,28 @@ def test_an_accepted_gap_stays_accepted_if_a_rewind_finds_its_end_later(finding:
     assert states(records) == ["open"]
     records.add(b"costs", Gap("offline", 10, 20, id=1), PLACE, finding, 50)
     assert states(records) == []
+
+
+def test_no_rewind_is_advised_for_a_late_event_whose_window_has_lost_input() -> None:
+    records = GapRecords()
+    records.add(b"costs", Gap("late", 100, 100), PLACE, "stored", 200)
+    summaries = (records.summary(0, ns, has_missed=False, lookback_ns=60) for ns in (30, 50))
+    assert [own and own.rewind_ns for own in summaries] == [100, None]
+
+
+def test_a_rewind_keeps_the_gap_of_a_silent_producer() -> None:
+    records = GapRecords()
+    records.add(b"costs", Gap("offline", 10, None, id=1), PLACE, "missing", 30)
+    silences = records.silences()
+    records.recompute(0)
+    assert states(records) == ["open"]
+    assert [own for own, _ in records.doubtful()] == records.silences() == silences != []
+
+
+def test_a_successor_reports_no_loss_that_was_accepted_before() -> None:
+    records = GapRecords()
+    records.add_accepted(30)
+    records.add(b"costs", Gap("lost", 10, 20, id=1), PLACE, "repeated", 50)
+    assert states(records) == []
+    records.add(b"costs", Gap("lost", 22, 25, id=2), PLACE, "missing", 60)
+    assert states(records) == ["open"]

@@ -6,6 +6,7 @@ uses no network and no clock.
 Invariants:
 
 - A gap is `filled` only if a rewind would change a result. One that a rewind finds again is `open`.
+- A rewind does not end the open gap of a silent producer, of which the store may have nothing left.
 - An accepted gap stays accepted in a rewind. It is reported again if it grows, or if its events arrive.
 """
 
@@ -34,10 +35,12 @@ _SILENT: Final = ("offline", "behind", "retired")
 _OF_KEY: Final = b" of a key"
 #: A stage finds these gaps when it gets the events, too late for their results.
 LATE: Final = ("late", "late_version")
+#: The records of these have the times of events, and not those of their windows.
+_OF_INPUT: Final = (*LATE, "dead_letter")
 
-#: Why a result stays wrong: its input is gone, its period is closed, an earlier version has computed it, or
-#: the format level has no corrections.
-type Uncorrected = Literal["kept", "closed", "redeployed", "level"]
+#: Why a result stays wrong: its input is gone, its period is closed, an earlier version has computed it, the
+#: format level has no corrections, or it lies between two versions.
+type Uncorrected = Literal["kept", "closed", "redeployed", "level", "cut"]
 #: `stored`: the task has read the events, but too late for their results. `missing`: it has not got them.
 #: `repeated`: a rewind, here or upstream, has found the gap in events that the task had already read.
 Finding = Literal["stored", "missing", "repeated"]
@@ -203,14 +206,6 @@ class GapRecords(msgspec.Struct, array_like=True):
         name += gap_id.to_bytes(8)
         return name + _OF_KEY if name + _OF_KEY in self.records else name
 
-    def state_of(self, name: bytes, gap: Gap) -> str | None:
-        """Return the state of the record of a gap, or else of one with its cause and its end."""
-        same = (
-            own for own in self.records.values() if (own.cause, own.until_ns) == (gap.cause, gap.until_ns)
-        )
-        known = self.records.get(self._name(name, gap.id)) or next(same, None)
-        return None if known is None else known.state
-
     def _stored_ns(self, late: _Record) -> int:
         """Return when a late event was stored. One that is redriven is as old as its dead letter."""
         letters = (own for own in self.records.values() if own.cause == "dead_letter")
@@ -269,6 +264,11 @@ class GapRecords(msgspec.Struct, array_like=True):
             "lost_letters", route, "", 0, now_ns, now_ns, marked_ns=now_ns
         )
 
+    def add_accepted(self, accepted_ns: int) -> None:
+        """Record when the operator has accepted all gaps of the node that this one replaces."""
+        self.accepted_ns = accepted_ns
+        self.records[b"accepted"] = _Record("lost", "", "", 0, accepted_ns, accepted_ns, "accepted")
+
     def expire_denied(self, route: str, expired_ns: int) -> None:
         """Record that no rewind finds the denied events of a route, if they were stored before a time."""
         record = self.records.get(f"{DENIED} {route}".encode())
@@ -306,7 +306,7 @@ class GapRecords(msgspec.Struct, array_like=True):
         """
         first_ns = max(since_ns, retained_ns)
         for name, record in list(self.records.items()):
-            if record.state == "accepted" or (record.cause, record.state) == (DENIED, "open"):
+            if record.state == "accepted" or (record.state == "open" and record.cause in (DENIED, *_SILENT)):
                 continue
             if record.since_ns >= first_ns or record.cause == DENIED:
                 del self.records[name]
@@ -371,6 +371,12 @@ class GapRecords(msgspec.Struct, array_like=True):
             if not name.endswith(_OF_KEY) and is_unstored(own.cause, own.since_ns) and own.state != "filled"
         ]
 
+    def silences(self) -> list[Range]:
+        """Return the input of the producers that results have stopped waiting for."""
+        return [
+            own.missing for own in self.records.values() if own.cause in _SILENT and own.state != "filled"
+        ]
+
     def lost_since_ns(self, is_selected: Callable[[str], bool]) -> int | None:
         """Return the time of the first lost event of some routes, if there is one."""
         lost = (own for own in self.records.values() if own.cause == "lost" and own.state != "filled")
@@ -395,12 +401,19 @@ class GapRecords(msgspec.Struct, array_like=True):
         return max(0, counters.get("missed", 0) - counters.get("recovered", 0) - self.accepted_missed)
 
     def summary(
-        self, expired_ns: int, input_expired_ns: int, *, has_missed: bool, lookahead_ns: int = 0
+        self,
+        expired_ns: int,
+        input_expired_ns: int,
+        *,
+        has_missed: bool,
+        lookback_ns: int = 0,
+        lookahead_ns: int = 0,
     ) -> TaskGaps | None:
         """Return what is to be reported, if anything.
 
         :param expired_ns: the results from before this time have expired
         :param input_expired_ns: and the input that was stored before this time; 0 if none has
+        :param lookback_ns: by how much the other input of an event's results can be earlier
         :param lookahead_ns: by how much a result can be earlier than an event that it depends on
         """
         merged: dict[tuple[object, ...], _Record] = {}
@@ -408,6 +421,8 @@ class GapRecords(msgspec.Struct, array_like=True):
             if own.state != "accepted" and max(own.seen_ns, own.until_ns) > expired_ns:
                 # A rewind keeps the results from before the retained input.
                 needed_ns = min(own.marked_ns, own.result_ns or own.marked_ns)
+                if input_expired_ns and own.cause != DENIED:
+                    needed_ns = min(needed_ns, own.since_ns - lookback_ns * (own.cause in _OF_INPUT))
                 is_filled = own.state == "filled" and needed_ns > input_expired_ns
                 shown = structs.replace(own, state="filled" if is_filled else "open")
                 merged.setdefault((own.cause, is_filled, own.route, own.device), shown).include(shown)

@@ -58,13 +58,16 @@ class TaskResumePoint(msgspec.Struct, array_like=True):
     dead: int = 0
     #: see `PipelineSummary`
     pipeline: bytes = b""
+    #: see `GapRecords`
+    accepted_ns: int = 0
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes], inputs: Sequence[str], offset: ReaderOffset, dead: int) -> Self:
         """Return the part that all kinds of consumers have."""
-        rules = [rule for rule in AppliedCommands.of(saved).skip_rules if rule.is_start]
+        commands = AppliedCommands.of(saved)
+        rules = [rule for rule in commands.skip_rules if rule.is_start]
         skips_ns = min((rule.before_ns for rule in rules if rule.before_ns < END_OF_TIME_NS), default=None)
-        return cls(list(inputs), trimmed(offset), skips_ns, dead)
+        return cls(list(inputs), trimmed(offset), skips_ns, dead, accepted_ns=commands.gaps.accepted_ns)
 
     def commands(
         self, inputs: Sequence[Route[Any]], now_ns: int, *, has_lost_letters: bool
@@ -72,6 +75,8 @@ class TaskResumePoint(msgspec.Struct, array_like=True):
         """Return those of the successor's first checkpoint."""
         commands = AppliedCommands()
         commands.start_at(self.skips_ns, inputs)
+        if self.accepted_ns:
+            commands.gaps.add_accepted(self.accepted_ns)
         if has_lost_letters and self.dead:
             commands.gaps.add_lost_letters(inputs[0].text if len(inputs) == 1 else "", now_ns)
         return commands

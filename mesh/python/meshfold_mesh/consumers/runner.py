@@ -362,9 +362,9 @@ class TaskRunner(ABC):
         """Return the newest event that it has read, if it keeps that outside a graph."""
         return None
 
-    def lookahead_ns(self) -> int:
-        """Return by how much a result can be earlier than an event that it depends on."""
-        return 0
+    def reach_ns(self) -> tuple[int, int]:
+        """Return by how much the other input of an event's results can be earlier, and those results."""
+        return 0, 0
 
     def gaps(self, now_ns: int) -> TaskGaps | None:
         """Return the gaps that `meshfold status` reports."""
@@ -378,11 +378,13 @@ class TaskRunner(ABC):
             records.missed(self.counters) > 0
             and self.counters.get(LOSS_TIMES["missed"], 0) * 10**9 > expired_ns
         )
-        ahead_ns = self.lookahead_ns() if records.records else 0
+        back_ns, ahead_ns = self.reach_ns() if records.records else (0, 0)
         input_expired_ns = max((_expired_ns(route, now_ns) for route in definition.inputs), default=0)
         if records.records and input_expired_ns < self.saved_offset().began_ns:
             input_expired_ns = 0
-        return records.summary(expired_ns, input_expired_ns, has_missed=has_missed, lookahead_ns=ahead_ns)
+        return records.summary(
+            expired_ns, input_expired_ns, has_missed=has_missed, lookback_ns=back_ns, lookahead_ns=ahead_ns
+        )
 
     def accept_gaps(self, route: Address | None, now_ns: int) -> bool:
         """Stop reporting the gaps in a route or in all, within `changing`. Return whether it had any."""

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from meshfold_core.concurrency.scope import BACKOFF
 from meshfold_core.logs import get_logger
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.operators.layers import Rewrite
@@ -24,8 +25,7 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("Succession",)
 
-#: Seconds after a query that has failed, and for which a task waits without a problem.
-RETRY_S: Final = 0.5
+#: Seconds for which a task waits without a problem.
 QUIET_S: Final = 5.0
 
 _log = get_logger("meshfold.mesh")
@@ -71,6 +71,7 @@ class Succession:
         text = f"the consumer {task.name.text} waits for the voters, who have its last offset"
         timer = context.scope.call_later(QUIET_S, lambda: context.scope.report(subject, text))
         until_ms = (me.predecessors.replaced_ms if me.predecessors else 0) + RECENT_NS // 10**6
+        pauses_s = BACKOFF.delays()
         try:
             while failover or me.clock.now_ms() < until_ms or policy_sync.hears_voters:
                 left_s = None if failover else max(QUIET_S, (until_ms - me.clock.now_ms()) / 1000)
@@ -83,7 +84,7 @@ class Succession:
                         return await context.voters.ask(CONSUMER_INHERIT, query)
                     except TRANSIENT as error:
                         _log.debug("%s: %s", text, error)
-                        await asyncio.sleep(RETRY_S)
+                        await asyncio.sleep(next(pauses_s))
             return InheritedTask()
         finally:
             timer.cancel()

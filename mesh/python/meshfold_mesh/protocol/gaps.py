@@ -44,6 +44,7 @@ _CAUSES: Final = {
     "kept": "results could not be corrected, because some of their input has expired or is lost",
     "closed": "input came late or was corrected in a closed period",
     "redeployed": "input came late or was corrected for results of an earlier version, or before a seek",
+    "cut": "the results of a new version may overlap those of the earlier one, or leave input out",
     "level": "a rewind cannot replace results until `meshfold upgrade finish` has raised the format level",
     "rebuild": "a state was rebuilt without some of its input",
 }

@@ -13,19 +13,20 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import GrantDenied, TooLarge
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.logs import get_logger
+from meshfold_core.model.route import Route
 from meshfold_core.operators.layers import Rewrite
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
-from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
-from meshfold_mesh.consumers.pipelines.analysis.state_sources import is_window_output
+from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import Invalid
 from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
 from meshfold_mesh.consumers.pipelines.inputs.live_inputs import subscribe
 from meshfold_mesh.consumers.pipelines.inputs.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.inputs.unpartitioned_inputs import UnpartitionedInputs
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
+from meshfold_mesh.consumers.pipelines.rebuild.last_results import LastResults
 from meshfold_mesh.consumers.pipelines.rebuild.missing_input import ALL_INPUTS, InputGap, MissingInput
 from meshfold_mesh.consumers.pipelines.rebuild.new_inputs import extended_offset
 from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
@@ -33,12 +34,14 @@ from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepea
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import is_widened, saved_widths
 from meshfold_mesh.consumers.pipelines.rebuild.state_loss import missing_input, require_no_loss
+from meshfold_mesh.consumers.pipelines.rebuild.version_cuts import VersionCuts
 from meshfold_mesh.consumers.pipelines.resumption import resumed_parts, summarize
 from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, Range
 from meshfold_mesh.consumers.resume_point import TaskResumePoint
 from meshfold_mesh.consumers.runner import (
     NewOffset,
@@ -189,6 +192,7 @@ class GraphDefinition(TaskDefinition):
             if self.name.task in ("0", "main"):
                 head.counters["states_dropped"] = head.counters.get("states_dropped", 0) + 1
             parts = head.parts | Repairs.inherited(offset.previous)
+            parts |= VersionCuts.parts_of(next(filter(None, map(VersionCuts.shapes_in, offset.previous)), {}))
             return parts | SavedOffset.parts_of(head.first_offset if head.has_offset else None)
         return head.parts
 
@@ -268,8 +272,13 @@ class GraphDefinition(TaskDefinition):
         if checkpoints.is_local and graph.replay.is_silent and not head.producer:
             # It has resumed on another node, whose last version may have had other windows.
             moved = [*moved, *graph.rebuild.lookbacks()]
+        # An output without a state has no operator to rebuild, and all are rebuilt for other partitions.
+        stateful = () if graph.replay.is_silent else graph.rebuild.lookbacks()
+        moved = [*moved, *(address for address in graph.results.cuts.reshaped if address not in stateful)]
         if lost is None or passed is None:
-            await self._load_closed_windows(context, checkpoints, graph, moved)
+            await self._set_cuts(context, checkpoints, graph, moved)
+            if (rewind := graph.replay.rewind) is not None and rewind.is_silent:
+                rewind.continued |= graph.results.cuts.continued
             return
         if self._spec.rebuild_needs is not None and graph.replay.rewind is None:
             node = context.me.name if checkpoints.is_local else ""
@@ -277,9 +286,8 @@ class GraphDefinition(TaskDefinition):
         self.admit_rebuild()
         _log.warning("%s rebuilds its state: %s", self.name.text, lost.change or "it has a new operator")
         continued = [*lost.retimed, *moved, *(graph.replay.rewind.continued if graph.replay.rewind else ())]
-        await self._load_closed_windows(
-            context, checkpoints, graph, [*continued, *graph.rebuild.lookbacks(lost.kept)]
-        )
+        rebuilt = [*continued, *graph.rebuild.lookbacks(lost.kept)]
+        await self._set_cuts(context, checkpoints, graph, rebuilt)
         new = [route for route in self.inputs if route in graph.replay.new_inputs]
         is_readable = context.log.reachable or all(route.local for route in new)
         if new and is_readable and not head.start and graph.task.can_replay(lost.kept):
@@ -287,25 +295,72 @@ class GraphDefinition(TaskDefinition):
             offset = await extended_offset(context.log, passed, new, head.stored_ns, filters)
             graph.replay.include_new_inputs(offset)
 
-    async def _load_closed_windows(
+    async def _set_cuts(
         self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph, addresses: Sequence[str]
     ) -> None:
-        dependencies = Dependencies(graph.graph)
-        producers = task_producers(context, self.inputs, checkpoints.producer_id)
-        for route in (route for route in self.outputs if route.address in addresses):
-            graph.results.closed.forget(route.address)
-            last_ns: dict[str | None, int] = {}
-            is_stored = route.has_history and not route.local and route.address in graph.head.marks.newest
-            if is_stored and context.log.reachable and is_window_output(dependencies, route):
-                try:
-                    async with asyncio.timeout(QUERY_S):
-                        await checkpoints.wait_until_stored()
-                    scanner = context.durable.scanner(route, QUERY_S)
-                    unsent = checkpoints.state.outputs
-                    last_ns = await graph.results.closed.load(scanner, producers, unsent)
-                except (GrantDenied, TimeoutError) as error:
-                    _log.warning("%s may publish a window again: %r", self.name.text, error)
-            graph.results.cuts.replace(graph.graph, route, last_ns)
+        """Let some outputs continue after the last result of each key."""
+        past, _ = Repairs.saved_in(checkpoints.state.parts) or (graph.repairs.past, [])
+        offset = graph.offset.offset or ReaderOffset()
+        first_ns = None if graph.replay.new_inputs else max(past.kept_ns, past.start_ns, offset.since_ns or 0)
+        now_ns = context.me.clock.physical.now()[0]
+        for route in self.outputs:
+            is_written = route.address in addresses and route.address in {
+                *graph.head.numbers,
+                *graph.head.marks.newest,
+            }
+            if not (is_written and graph.results.cuts.is_needed(route.address)):
+                continue
+            last = await self._last_results(context, checkpoints, graph, route)
+            graph.results.cuts.set(graph.graph, route, last, first_ns)
+            before_ns = saved_widths(checkpoints.state.parts).get(route.address, 0)
+            if before_ns != (after_ns := self._spec.widths_ns.get(route.address, 0)):
+                graph.repairs.past.record_widths(route.address, before_ns, after_ns)
+            reach = graph.repairs.reach_of(route.address)
+            if last.open_ns and reach is not None and reach.outcome == "recomputed":
+                # No window of this version may follow these provisional results.
+                firsts_ns, lasts_ns = zip(*last.open_ns.values(), strict=True)
+                shown = Range(ALL_KEYS, min(firsts_ns), max(lasts_ns))
+                graph.repairs.invalid.add(
+                    Invalid(route.address, shown, shown.until_ns, b"", now_ns, is_loss=True), now_ns
+                )
+
+    async def _last_results(
+        self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph, route: Route[Any]
+    ) -> LastResults:
+        """If the output cannot be read, only the time of its newest result is known."""
+        past = graph.repairs.past
+        has_former_producers = max(past.closed_ns, past.foreign_ns) > FIRST_NS
+        newest_ns = graph.head.marks.newest.get(route.address)
+        if newest_ns is None and not has_former_producers:
+            return LastResults()
+        now_ns = context.me.clock.physical.now()[0]
+        newest_ns = now_ns if newest_ns is None else newest_ns
+        if not route.has_history:
+            return LastResults(newest_ns)
+        inputs = (*self.inputs, *self.live_inputs)
+        has_own_input = any(own.local or own.addr.owner == context.me.name for own in inputs)
+        # Any other task would have nothing to do while it waits for its connection.
+        works_offline = checkpoints.is_local and has_own_input and not context.log.is_connected
+        if route.local or (context.log.reachable and not works_offline):
+            producers = task_producers(context, self.inputs, checkpoints.producer_id)
+            try:
+                async with asyncio.timeout(QUERY_S):
+                    await checkpoints.wait_until_stored()
+                last = await LastResults.read(
+                    context.durable.scanner(route, QUERY_S),
+                    None if has_former_producers else producers,
+                    checkpoints.state.outputs,
+                    now_ns,
+                )
+            except (GrantDenied, TimeoutError) as error:
+                _log.warning("%s cannot read where its earlier results end: %r", self.name.text, error)
+            else:
+                last.others_ns = min(last.others_ns, newest_ns)
+                return last
+        last = LastResults(newest_ns)
+        if graph.results.cuts.held_ns(route.address):
+            last.open_ns[None] = max(0, newest_ns - graph.results.cuts.held_ns(route.address)), newest_ns
+        return last
 
     async def _start_live(
         self, context: RunContext, scope: Scope, graph: TaskGraph, inputs: TaskInputs

@@ -36,6 +36,7 @@ from meshfold_mesh.consumers.pipelines.analysis.actor_changes import actor_defin
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import is_stateful, is_stateless, uses_clock
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import OutputProgress
+from meshfold_mesh.consumers.pipelines.analysis.output_shapes import OutputShape, output_shapes
 from meshfold_mesh.consumers.pipelines.analysis.program_digest import program_digest
 from meshfold_mesh.consumers.pipelines.analysis.route_selection import RouteSelection
 from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
@@ -134,6 +135,7 @@ class OperatorWiring:
     #: see `TaskSpec`
     filtered_outputs: frozenset[str] = frozenset()
     widths_ns: Mapping[str, int] = field(default_factory=dict[str, int])
+    shapes: Mapping[str, OutputShape] = field(default_factory=dict[str, OutputShape])
     #: Unlike `version`, it also differs after an edit of a function or an expression.
     program: bytes = b""
 
@@ -237,6 +239,7 @@ class OperatorWiring:
                 private_routes=frozenset(part.output_routes).union(actors.routes).difference(written),
                 filtered_outputs=frozenset(r.address for r in written if filters_windows(dependencies, r)),
                 widths_ns=window_widths(dependencies, written),
+                shapes=output_shapes(graph, dependencies, written if inputs else ()),
                 program=digest((version, program_digest(graph, dependencies, written) if inputs else b"")),
             )
 
@@ -336,6 +339,7 @@ def pipeline_spec(
         rebuild_needs=wiring.rebuild_needs,
         filtered_outputs=wiring.filtered_outputs,
         widths_ns=wiring.widths_ns,
+        shapes=wiring.shapes,
         start=options.reading(),
         is_replayable=not (wiring.has_actors or wiring.live_inputs),
         is_stateful=wiring.has_actors or wiring.has_stateful_stages,

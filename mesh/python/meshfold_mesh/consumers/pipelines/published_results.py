@@ -8,15 +8,14 @@ from meshfold_core.graph import Graph
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.pipelines.rebuild.added_results import AddedResults
-from meshfold_mesh.consumers.pipelines.rebuild.closed_windows import ClosedWindows
 from meshfold_mesh.consumers.pipelines.rebuild.result_filter import ResultFilter
 from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rebuild.result_repeats import ResultRepeats
-from meshfold_mesh.consumers.pipelines.rebuild.window_cuts import WindowCuts
+from meshfold_mesh.consumers.pipelines.rebuild.version_cuts import VersionCuts
 from meshfold_mesh.consumers.pipelines.replay import Replay
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
-from meshfold_mesh.consumers.ranges import ALL_KEYS, key_text
+from meshfold_mesh.consumers.ranges import LAST_NS, key_text
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
 from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import batch_events
@@ -43,23 +42,21 @@ class PublishedResults:
         self._backfill = replay.backfill
         self._commands = commands
         self.repeats: Final = repeats
-        self.closed: Final = ClosedWindows(spec.outputs, saved)
-        self.cuts: Final = WindowCuts(spec.outputs, saved)
+        self.cuts: Final = VersionCuts(spec, saved)
         if replay.rewound is not None:
             self.cuts.remove(replay.rewound)
-            if replay.rewound.keys == ALL_KEYS:
-                self.closed.clear()
         #: Their backpressure compares the numbers in the graph with those that were published, so a rewind
         #: publishes all results, which their readers skip.
         self._ports = {port.route.address for port in spec.remote_ports if port.is_output}
-        self._filter = self._result_filter()
+        self._filter: ResultFilter | None = None
+        if self._rewind or (self._backfill and self._backfill.since_ns is not None):
+            self._renumber(head.incarnation if self._ports else os.urandom(8))
         self._added: AddedResults | None = None
 
     def attach(self, graph: Graph) -> None:
         """Find the stateless outputs of new inputs, once the operators are installed."""
-        if self._filter is not None and self._rewind and self._rewind.is_silent and self._backfill is None:
+        if self._is_rebuild and self._rewind is not None:
             self._added = AddedResults(graph, self._spec, self._rewind.continued)
-            self._filter.include(self._added.outputs)
 
     @property
     def graph_incarnation(self) -> bytes | None:
@@ -72,40 +69,35 @@ class PublishedResults:
         return {} if self._filter is None else self._filter.numbers
 
     @property
-    def _continued_by_key(self) -> dict[str, int]:
-        """The part of `Rewind.continued` in which the last result of each key shows how far it has come."""
-        continued = {} if self._rewind is None else self._rewind.continued
-        return {
-            address: since_ns
-            for address, since_ns in continued.items()
-            if self.closed.knows(address) and address not in self._spec.filtered_outputs
-        }
+    def _is_rebuild(self) -> bool:
+        return self._rewind is not None and self._rewind.is_silent and self._backfill is None
 
-    def _result_filter(self) -> ResultFilter | None:
-        times = [own.since_ns for own in (self._backfill, self._rewind) if own and own.since_ns is not None]
-        if not times and self._rewind is None:
-            return None
-        continued = self._rewind.continued if self._rewind is not None and self._backfill is None else {}
-        continued = continued | dict.fromkeys(self._continued_by_key, ALL_TIMES)
+    def _renumber(self, graph_incarnation: bytes) -> None:
+        head = self._head
+        self._filter = ResultFilter(self._spec.outputs, head.incarnation, head.numbers, graph_incarnation)
+
+    def _since_ns(self, address: str) -> int:
+        """Return the time of the first result of an output that may be published."""
+        rewind = self._rewind
+        if rewind is not None and address in self._ports:
+            return ALL_TIMES
+        times = [own.since_ns for own in (self._backfill, rewind) if own and own.since_ns is not None]
         if self._rewound is not None:
-            times.append(self._head.recomputed_ns)
-            continued = {route.address: ALL_TIMES for route in self._spec.reported_outputs}
-        if self._rewind is not None:
-            continued |= dict.fromkeys(self._ports, ALL_TIMES)
-        since_ns = {
-            route: min(max(times), continued.get(route.address, END_OF_TIME_NS))
-            for route in self._spec.outputs
-        }
-        incarnation = self._head.incarnation
-        return ResultFilter(
-            since_ns, incarnation, self._head.numbers, incarnation if self._ports else os.urandom(8)
-        )
+            is_compared = any(route.address == address for route in self._spec.reported_outputs)
+            return ALL_TIMES if is_compared else max([*times, self._head.recomputed_ns])
+        if rewind is None or not self._is_rebuild:
+            return max(times, default=ALL_TIMES)
+        if self._added is not None and address in self._added.outputs:
+            return ALL_TIMES
+        if address in rewind.continued and self.cuts.is_by_key(address):
+            return ALL_TIMES
+        return rewind.continued.get(address, END_OF_TIME_NS)
 
     def renumbered(self, corrections: list[OutputBatch]) -> list[OutputBatch]:
         """Return the results of a repair, none of which repeats a stored one."""
         if self._filter is None or not corrections:
             return corrections
-        return self._filter.apply(corrections, [set() for _ in corrections])
+        return self._filter.apply([(own, self._since_ns(own.address), set()) for own in corrections])
 
     def _repeats_of_earlier_runs(self, output: OutputBatch) -> set[int]:
         rewind = self._rewind
@@ -122,25 +114,22 @@ class PublishedResults:
         events = batch_events(route, output.meta, None, bytes(8), bytes(8), ())
         return {event.seq for event in events if not rewound.has(key_text(event), event.time)}
 
+    def _selected(self, output: OutputBatch) -> tuple[OutputBatch, int, set[int]]:
+        """See `ResultFilter.apply`."""
+        is_whole = output.address in self._ports or (self._added and output.address in self._added.outputs)
+        rewind = self._rewind if self._is_rebuild and not is_whole else None
+        continued_ns = None if rewind is None else rewind.continued.get(output.address, LAST_NS)
+        output, omitted = self.cuts.select(output, continued_ns)
+        omitted |= self._repeats_of_earlier_runs(output) | self._outside_of_rewind(output)
+        omitted.update(() if self._added is None else self._added.repeats_in(output))
+        return output, self._since_ns(output.address), omitted
+
     def select(self, outputs: list[OutputBatch], graph: Graph) -> list[OutputBatch]:
         """Return the results to publish, with their taints."""
-        continued = self._continued_by_key
-        repeats = [
-            self.closed.repeats_in(output, continued.get(output.address, ALL_TIMES)).union(
-                self._repeats_of_earlier_runs(output)
-            )
-            for output in outputs
-        ]
-        for output, omitted in zip(outputs, repeats, strict=True):
-            omitted.update(self._outside_of_rewind(output))
-            omitted.update(() if self._added is None else self._added.repeats_in(output))
-        if self._filter is None and any(repeats):
-            since_ns = dict.fromkeys(self._spec.outputs, ALL_TIMES)
-            self._filter = ResultFilter(
-                since_ns, self._head.incarnation, self._head.numbers, graph.incarnation
-            )
-        if self._filter is not None:
-            outputs = self._filter.apply(outputs, repeats)
+        selected = [self._selected(output) for output in outputs]
+        if self._filter is None and any(omitted for *_, omitted in selected):
+            self._renumber(graph.incarnation)
+        outputs = [own[0] for own in selected] if self._filter is None else self._filter.apply(selected)
         if not outputs:
             return outputs
         marks = self._head.marks

@@ -14,6 +14,7 @@ from msgspec import structs
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.record_codec import Codec
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
+from meshfold_mesh.consumers.pipelines.analysis.output_shapes import OutputShape
 from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import REWOUND, Invalid
 from meshfold_mesh.consumers.pipelines.corrections.past import Past
 from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
@@ -21,6 +22,7 @@ from meshfold_mesh.consumers.pipelines.rebuild.new_inputs import offset_up_to
 from meshfold_mesh.consumers.pipelines.rebuild.result_marks import ResultMarks
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
 from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import is_widened, saved_widths
+from meshfold_mesh.consumers.pipelines.rebuild.version_cuts import VersionCuts
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
 from meshfold_mesh.consumers.ranges import ALL_KEYS
@@ -46,6 +48,7 @@ class PipelineSummary(msgspec.Struct, array_like=True):
     backfill_ns: int | None
     recomputed_ns: int
     widths_ns: dict[str, int]
+    shapes: dict[str, OutputShape]
     past: Past | None
     #: for each output, one range of each `Invalid.kind`
     invalid: list[Invalid]
@@ -82,6 +85,7 @@ def summarize(
         recomputed_ns=head.recomputed_ns,
         backfill_ns=None if head.backfill is None else head.backfill.since_ns,
         widths_ns=saved_widths(saved),
+        shapes=VersionCuts.shapes_in(saved),
         past=past,
         invalid=_merged(invalid),
     )
@@ -124,4 +128,4 @@ async def resumed_parts(
     parts = head.parts | point.commands(spec.inputs, now_ns, has_lost_letters=not is_replayed).parts
     if summary.past is not None:
         parts |= Repairs.parts_of(structs.replace(summary.past, producer=producer), summary.invalid)
-    return parts | SavedOffset.parts_of(head.first_offset)
+    return parts | VersionCuts.parts_of(summary.shapes) | SavedOffset.parts_of(head.first_offset)

@@ -16,6 +16,7 @@ from meshfold_mesh.consumers.checkpoints.stored_parts import StoredParts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import OutputProgress
+from meshfold_mesh.consumers.pipelines.analysis.output_shapes import OutputShape
 from meshfold_mesh.consumers.pipelines.analysis.state_sources import RebuildNeeds
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
@@ -252,7 +253,7 @@ class TaskContext:
     unread_inputs: Collection[Route[Any]] = ()
     #: whether the rules make a route shreddable
     is_shreddable: Callable[[Route[Any]], bool] = lambda route: False
-    #: see `WindowCuts.apply`
+    #: see `VersionCuts.apply`
     cut_windows: Callable[[Graph], object] = bool
 
 
@@ -285,11 +286,13 @@ class TaskSpec:
     filtered_outputs: frozenset[str] = frozenset()
     #: see `window_widths`
     widths_ns: Mapping[str, int] = field(default_factory=dict[str, int])
+    #: those of its outputs, by address
+    shapes: Mapping[str, OutputShape] = field(default_factory=dict[str, OutputShape])
     #: whether its state depends only on its stored inputs
     is_replayable: bool = False
     #: whether it is a pipeline with a stateful stage or an actor
     is_stateful: bool = False
-    #: why a rewind upstream cannot correct it
+    #: why it cannot follow all corrections of its input
     limitation: Limitation | None = "side_effects"
     #: the inputs whose effect depends on their order among the other inputs, and the tables among them
     ordered_inputs: frozenset[Route[Any]] = frozenset()

@@ -176,7 +176,6 @@ class TaskGraph:
             task=self.task,
             records=self.commands.gaps,
             offset=self.offset,
-            saved=saved,
             rewind=rewind,
             backfill=self.replay.backfill,
             name_of=name_of,
@@ -361,8 +360,22 @@ class TaskGraph:
             live = [own for own in live if own.address not in replayed.outputs]
             replayed.add(withheld)
         live = self.results.select(live, self.graph)
+        self._record_doubts()
         live = [repairs.hold_back(output, is_prompt=is_prompt) for output in live]
         return [*live, *self.results.renumbered(self._corrections())], withheld
+
+    def _record_doubts(self) -> None:
+        cuts = self.results.cuts
+        if self.head.rewind is None and cuts.needs_rebuild:
+            cuts.end_rebuild(self.graph, self._wall_ns())
+        doubts = cuts.doubts
+        for doubt in doubts:
+            if doubt.output.has_history:
+                self.recorder.add_doubt(doubt)
+            if not doubt.is_missing:
+                # A repair would remove the taint.
+                self.repairs.past.kept_ns = max(self.repairs.past.kept_ns, doubt.results.until_ns + 1)
+        doubts.clear()
 
     def capture(
         self, parts: SavedParts, offset: ReaderOffset | None, *, whole: bool, is_prompt: bool = False
@@ -413,8 +426,6 @@ class TaskGraph:
             **self.dead.save(whole=whole),
             **self.commands.parts,
             **head.parts,
-            **self.results.closed.parts,
-            **self.results.cuts.parts,
-            **self.recorder.combined.parts,
+            **self.results.cuts.parts(self.graph),
             **self.offset.capture(offset, whole=whole),
         }, outputs

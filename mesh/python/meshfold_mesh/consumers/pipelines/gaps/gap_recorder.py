@@ -1,6 +1,6 @@
 """`GapRecorder`: adds the gaps that a graph has found to the `GapRecords` of its task."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from meshfold_core.graph import Graph
@@ -16,8 +16,8 @@ from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_ba
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change
 from meshfold_mesh.consumers.pipelines.corrections.repair import late_gap
 from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
-from meshfold_mesh.consumers.pipelines.gaps.combined_results import CombinedResults
 from meshfold_mesh.consumers.pipelines.rebuild.rewind import Rewind
+from meshfold_mesh.consumers.pipelines.rebuild.version_cuts import Doubt
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.ranges import Keys, Range, key_text, span_of
 from meshfold_mesh.consumers.skip_rules import END_OF_TIME_NS
@@ -42,7 +42,6 @@ _OFFLINE: Final = "offline"
 class GapRecorder:
     """The recorder of one run.
 
-    :param saved: the parts of the checkpoint from which it continues
     :param rewind: the rewind that it replays
     """
 
@@ -54,7 +53,6 @@ class GapRecorder:
         task: Task,
         records: GapRecords,
         offset: SavedOffset,
-        saved: Mapping[str, bytes],
         rewind: Rewind | None,
         backfill: Rewind | None,
         name_of: Callable[[bytes], str],
@@ -73,9 +71,6 @@ class GapRecorder:
         self._inputs = RouteFinder(spec.inputs)
         self._recomputes = rewind is not None and not rewind.is_silent
         replay = backfill or rewind
-        # A replay finds the old gaps again, and only its own results can precede them.
-        earlier = saved if replay is None else {}
-        self.combined = CombinedResults(graph, spec.outputs if spec.is_stateful else (), earlier)
         self._began_ns = 0 if replay is None else replay.began_ns
         #: The run changes no results from before this time.
         self._since_ns = ALL_TIMES if replay is None or replay.since_ns is None else replay.since_ns
@@ -85,7 +80,6 @@ class GapRecorder:
         gaps = take_gaps(self._graph)
         if not self._spec.is_stateful:
             return
-        self.combined.add(outputs)
         routes = self._routes({tag for tag, *_ in gaps}) if gaps else {}
         keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self._task.keeps_late_events()
         live = {route.tag for route in self._spec.live_inputs}
@@ -121,7 +115,7 @@ class GapRecorder:
             is_own = gap.root == producer
             if is_published and not (keeps_late and is_own and gap.cause == "late"):
                 is_stored = is_own and gap.cause in LATE and tag not in live and self._is_awaited(gap)
-                self.add(name, gap, routes.get(tag), is_stored=is_stored or self._lacks_taints(name, gap))
+                self.add(name, gap, routes.get(tag), is_stored=is_stored)
         self._add_marks(outputs)
         self._records.drop_harmless()
 
@@ -140,6 +134,15 @@ class GapRecorder:
         for device, times_ns in spans.items():
             self._records.add_kept(output.text, device, times_ns, self._now_ns(), cause)
         self.report(output, [(None, late_gap(Range(Keys("key", key), *own))) for key, own in missing.items()])
+
+    def add_doubt(self, doubt: Doubt) -> None:
+        """Record results around the start of a version that may overlap earlier ones, or be missing."""
+        keys, since_ns, until_ns = doubt.results
+        self._records.add_kept(
+            doubt.output.text, keys.device or "", (since_ns, until_ns), self._now_ns(), "cut"
+        )
+        if doubt.is_missing:
+            self.report(doubt.output, [(None, late_gap(doubt.results))])
 
     def report(self, output: Route[Any], gaps: Sequence[tuple[int | None, Gap]]) -> None:
         """Tell the readers of an output of the gaps that a repair has found or ended."""
@@ -164,18 +167,11 @@ class GapRecorder:
         """Return whether a replay waits for late events. It does not for the times of an unset clock."""
         return late.until_ns is None or late.until_ns >= CLOCK_SET_NS or assigns_times(self._graph)
 
-    def _lacks_taints(self, name: ProducerKey, gap: Gap) -> bool:
-        """Return whether the gap of a replacement has come after results that a rewind would taint."""
-        if gap.cause != "retired" or gap.since_ns is None or gap.until_ns is None:
-            return False
-        state = self._records.state_of(name, gap)
-        return state == "filled" if state else self.combined.precede(gap.since_ns, gap.until_ns)
-
     def add(self, name: ProducerKey, gap: Gap, route: Route[Any] | None, *, is_stored: bool) -> None:
         """Record one gap.
 
         :param name: its route and its producer. It is empty if the gap has none
-        :param is_stored: whether the input has its events, or a rewind helps for another reason
+        :param is_stored: whether the input has its events
         """
         finding: Finding = "repeated" if self._recomputes else "stored" if is_stored else "missing"
         device = self._device(gap, route)

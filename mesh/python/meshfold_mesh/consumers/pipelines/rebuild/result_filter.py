@@ -4,14 +4,13 @@ Readers count a gap in the sequence numbers as a loss, so the remaining results 
 under a temporary incarnation, so that a dropped parent never has the id of a published event.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.protocol.supersessions import ALL_TIMES
 from meshfold_native import renumber_batch, runs_since
 
 __all__ = ("ResultFilter",)
@@ -23,7 +22,6 @@ RUNS_MAX: Final = 1024
 class ResultFilter:
     """The filter of one run.
 
-    :param since_ns: the time of the first published result of each output
     :param incarnation: that of the published results
     :param numbers: the last published sequence number of each route, by address
     :param graph_incarnation: that of the results in the graph
@@ -31,37 +29,35 @@ class ResultFilter:
 
     def __init__(
         self,
-        since_ns: Mapping[Route[Any], int],
+        routes: Sequence[Route[Any]],
         incarnation: bytes,
         numbers: Mapping[str, int],
         graph_incarnation: bytes,
     ) -> None:
         self.graph_incarnation = graph_incarnation
-        self.numbers = {route.address: numbers.get(route.address, 0) for route in since_ns}
-        self._since_ns = {route.address: ns for route, ns in since_ns.items()}
+        self.numbers = {route.address: numbers.get(route.address, 0) for route in routes}
         self._incarnations = self.graph_incarnation, incarnation
-        self._tags = {route.address: route.tag for route in since_ns}
+        self._tags = {route.address: route.tag for route in routes}
         #: by route tag: the first and the last number in the graph, and the first published number
-        self._runs: dict[bytes, list[tuple[int, int, int]]] = {route.tag: [] for route in since_ns}
+        self._runs: dict[bytes, list[tuple[int, int, int]]] = {route.tag: [] for route in routes}
 
-    def include(self, addresses: Iterable[str]) -> None:
-        """Publish the results of these outputs whatever their time is."""
-        self._since_ns |= dict.fromkeys(addresses, ALL_TIMES)
+    def apply(self, selected: Sequence[tuple[OutputBatch, int, set[int]]]) -> list[OutputBatch]:
+        """Return what is published of the outputs of one checkpoint.
 
-    def apply(self, outputs: Sequence[OutputBatch], repeats: Sequence[set[int]]) -> list[OutputBatch]:
-        """Return what is published of the outputs of one checkpoint, given the numbers to omit in each."""
+        :param selected: each with the time of its first published result, and the numbers to omit
+        """
         # All are numbered first, because a result may be the parent of one on another route.
-        numbered = [self._numbered(*pair) for pair in zip(outputs, repeats, strict=True)]
+        numbered = [self._numbered(*own) for own in selected]
         published = [self._encoded(output) for output in numbered if output.count]
         for runs in self._runs.values():
             del runs[:-RUNS_MAX]
         return published
 
-    def _numbered(self, output: OutputBatch, repeats: set[int]) -> OutputBatch:
+    def _numbered(self, output: OutputBatch, since_ns: int, repeats: set[int]) -> OutputBatch:
         address = output.address
         runs = self._runs[self._tags[address]]
         before = self.numbers[address]
-        for first, last in runs_since(output.meta, self._since_ns[address], None, repeats):
+        for first, last in runs_since(output.meta, since_ns, None, repeats):
             if runs and runs[-1][1] + 1 == first:
                 runs[-1] = runs[-1][0], last, runs[-1][2]
             else:

@@ -7,11 +7,13 @@ Local input may have been lost with the earlier disk, so the windows that reach 
 they are repeats. A closed period gets no further results.
 """
 
+import contextlib
 from collections.abc import Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
+from meshfold_core.errors import MeshfoldError
 from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
 from meshfold_core.model.registry import Taint
@@ -131,16 +133,34 @@ class ResultRepeats:
         if address in self._first_ns:
             return
         complete = [output for output in self._earlier if await self._reads_again(output)]
+        is_whole = await self._has_all_input()
         self._first_ns[address] = event.time
         self._taint_first_windows(address)
         for output in complete:
             inputs = [route.address for route in self._spec.inputs if route.address in self._upstream[output]]
             if address in inputs and self._first_ns.keys() >= set(inputs):
-                self._report(output).replayed(max(self._first_ns[own] for own in inputs))
+                self._report(output).replayed(0 if is_whole else max(self._first_ns[own] for own in inputs))
             # The source of an input that is not local states this gap itself.
             is_local = address in inputs and self._inputs.given(event.route).local
             if is_local and (times_ns := self._earlier[output].gap_before(event.time)):
                 self._report(output).gap(Gap("retired", *times_ns))
+
+    async def _has_all_input(self) -> bool:
+        """Return whether the task reads all that its predecessor may have had results of."""
+        log = self._context.log
+        start = self._spec.start
+        if not log.reachable or (start is not None and start.position.kind != "first"):
+            return False
+        with contextlib.suppress(MeshfoldError):
+            states = [
+                own
+                for route in self._spec.inputs
+                if not route.local
+                for own in (await log.layouts(route)).values()
+            ]
+            is_stored = not any(route.local for route in self._spec.inputs)
+            return is_stored and not any(own.has_expired_events or own.is_incomplete for own in states)
+        return False
 
     async def _reads_again(self, output: str) -> bool:
         """Return whether all that this node publishes for an output comes from sources that read it again."""

@@ -9,7 +9,7 @@ import math
 from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 
-from meshfold_core.concurrency.tasks import first_of, wait_for_event
+from meshfold_core.concurrency.tasks import Backoff, first_of, wait_for_event
 from meshfold_core.errors import MeshfoldError, NotLeader, SchemaMismatch
 from meshfold_core.graph import Graph
 from meshfold_core.model.address import Address
@@ -24,7 +24,7 @@ from meshfold_mesh.consumers.commands import AppliedCommands, input_counts
 from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.denied_input import DeniedInput
 from meshfold_mesh.consumers.packed import converted_item
-from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns
+from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns, window_ns
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
 from meshfold_mesh.consumers.pipelines.running.difference_lists import DifferenceLists
 from meshfold_mesh.consumers.pipelines.running.obsolete_values import withdraw_obsolete_values
@@ -62,8 +62,8 @@ DRAIN_S: Final = 1.0
 #: Seconds that `Consumer.ready` waits for the last event to be found.
 #: Without a broker, that may not be possible.
 SEEK_S: Final = 3.0
-#: Seconds before a rewind tries again to read the stored results.
-RETRY_S: Final = 5.0
+#: That of a rewind which cannot read the stored results.
+REWIND_BACKOFF: Final = Backoff(0.5, 10.0)
 
 
 class GraphRunner(TaskRunner):
@@ -150,9 +150,9 @@ class GraphRunner(TaskRunner):
         """The task, with its state."""
         return self.state.task
 
-    def lookahead_ns(self) -> int:
-        """See `TaskRunner.lookahead_ns`."""
-        return lookahead_ns(self.graph)
+    def reach_ns(self) -> tuple[int, int]:
+        """See `TaskRunner.reach_ns`."""
+        return window_ns(self.graph), lookahead_ns(self.graph)
 
     def accept_gaps(self, route: Address | None, now_ns: int) -> bool:
         """See `TaskRunner.accept_gaps`. Later results of a state that lacks input are not reported."""
@@ -241,13 +241,14 @@ class GraphRunner(TaskRunner):
         comparison = ReplayComparison(
             self._context, state, state.replayed, self.checkpoints, between_steps, self.commit
         )
+        pauses_s = REWIND_BACKOFF.delays()
         while not self._steps.has_stopped:
             try:
                 next_ns = await comparison.run(self._former_producers)
             except MeshfoldError as error:
                 what = f"new events wait, because its rewind cannot compare the results yet: {error.what}"
                 self.graph.problems.report("rewind", what, fix=error.fix or "wait", severity="warning")
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(next(pauses_s))
             else:
                 async with between_steps:
                     self._rewinder.end_pass(next_ns)
@@ -257,6 +258,7 @@ class GraphRunner(TaskRunner):
     async def _finish_recomputing(self) -> None:
         """After a rewind, tell the voters when the broker has its corrections. This never returns."""
         head = self.state.head
+        pauses_s = REWIND_BACKOFF.delays()
         while head.is_recomputing and head.rewind is None:
             with contextlib.suppress(MeshfoldError):
                 await self.commit()
@@ -274,7 +276,7 @@ class GraphRunner(TaskRunner):
                     await self.commit()
                     self.request_report()
                     break
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(next(pauses_s))
         await asyncio.Event().wait()
 
     async def wait_until_started(self) -> None:

@@ -99,6 +99,7 @@ class Rewinder:
         state = self._state
         current = state.replay.rewind
         lost = state.task.lost_state()
+        cuts = state.results.cuts
         if state.is_edited and state.head.has_offset and current is None:
             rebuilt = state.rebuild.outputs_only_of(state.replay.unread_inputs)
             rebuilt += () if lost is None else state.rebuild.lookbacks(lost.kept)
@@ -107,6 +108,7 @@ class Rewinder:
             rewind = Rewind(self._passed, self._now_ns, kept=lost.kept if current is None else current.kept)
             if current is not None or self._can_rebuild(rewind):
                 rewind.continued = self._continued([*lost.retimed, *(current.continued if current else ())])
+                rewind.continued |= cuts.continued
                 if state.replay.extended_offset is not None:
                     rewind.passed = state.replay.extended_offset
                     # No version has published the results of these inputs.
@@ -117,6 +119,12 @@ class Rewinder:
                 self._begin(rewind)
             else:
                 state.rebuild.add_unreplayed(rewind)
+        elif current is None and state.head.has_offset and cuts.needs_rebuild:
+            # The earlier version has held input, whose results need no state in this one.
+            operators = list(Dependencies(state.graph).operators)
+            if state.task.can_replay(operators):
+                state.clear("changed")
+                self._begin(Rewind(self._passed, self._now_ns, kept=operators, continued=cuts.continued))
         elif current is not None and current.is_silent and not self._can_rebuild(current, origins=True):
             state.rebuild.add_unreplayed(current)
             self._end(current, current.passed)
@@ -146,8 +154,7 @@ class Rewinder:
         """Return the time after the last result of each of these outputs, unless the output is new."""
         head = self._state.head
         known = (address for address in addresses if address in head.numbers)
-        newest = head.marks.newest | self._state.results.closed.final_ns
-        return {address: newest.get(address, 0) + 1 for address in known}
+        return {address: head.marks.newest.get(address, 0) + 1 for address in known}
 
     def _can_rebuild(self, rewind: Rewind, *, origins: bool = False) -> bool:
         """Return whether to replay. Only a user may have side effects repeated, with a seek.
@@ -158,6 +165,7 @@ class Rewinder:
         has_lost = bool(state.rebuild.lookbacks(rewind.kept)) or (
             origins and bool(state.spec.reported_outputs)
         )
+        has_lost |= state.results.cuts.needs_rebuild
         return has_lost and state.task.can_replay(rewind.kept)
 
     def _begin(self, rewind: Rewind) -> None:
@@ -381,11 +389,8 @@ class Rewinder:
         state = self._state
         # Otherwise the replay has repeated all results, and older ones that follow are of a late origin.
         is_inexact = state.task.uses_clock or state.spec.live_inputs or state.rebuild.missing.gaps
-        recomputed = {
-            address: min(ns, rewind.began_ns)
-            for address, ns in state.head.marks.newest.items()
-            if is_inexact or (address in rewind.continued and not state.results.closed.knows_all(address))
-        }
+        newest = state.head.marks.newest if is_inexact else {}
+        recomputed = {address: min(ns, rewind.began_ns) for address, ns in newest.items()}
         state.rebuild.end_replay(rewind)
         state.task.restore_unchanged()
         state.recorder.repeat_acceptance()

@@ -1,0 +1,93 @@
+"""`OutputShape`: what a later version of a program has to know of the stages before an output."""
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from meshfold_core.graph import Graph
+from meshfold_core.model.route import Route
+from meshfold_core.operators.stage_shapes import is_significant
+from meshfold_mesh.consumers.pipelines.analysis.actor_changes import digest
+from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
+from meshfold_mesh.consumers.pipelines.analysis.program_digest import key_digests
+from meshfold_mesh.consumers.pipelines.analysis.state_sources import is_window_output
+from meshfold_mesh.consumers.ranges import LAST_NS
+from meshfold_native import StageInfo
+
+__all__ = ("OutputShape", "output_shapes")
+
+#: What the stages keep whose results may wait for later input, and those that may have no result for an item.
+_HOLDING: Final = ("period", "delay", "window", "session", "sorted")
+_SELECTING: Final = ("previous", "delay", "interval", "table")
+_WAITS: Final = ("grace", "out_of_orderness")
+
+
+class Holding(NamedTuple):
+    """Some stages whose results wait for later input."""
+
+    #: a digest of the settings that decide which input a result has, and when it is final
+    timing: bytes
+    #: by how much a result that they still hold can be older than their input, or 0 if there are none
+    ns: int
+
+
+class OutputShape(NamedTuple):
+    """Digests and limits of the stages before an output."""
+
+    holding: Holding
+    #: the same without the window whose results the output has
+    inner: Holding
+    #: a digest of the stages that assign keys
+    keys: bytes
+    #: whether input may have no result, so that the last result of a key does not show how far it has come
+    selects: bool
+    #: whether it has the results of a window, and each item is in only one of them
+    is_disjoint: bool
+    #: whether a window is among the stages
+    has_window: bool
+    #: the pause that ends a window, if it has the results of sessions
+    gap_ns: int
+
+
+def _settings(stage: StageInfo) -> str:
+    settings = (own for own in stage.config.items() if own[0] != "aggregate" and is_significant(own[0]))
+    return repr((stage.kind, sorted(settings)))
+
+
+def _hold_ns(stage: StageInfo) -> int:
+    span_ns = stage.config.get("gap") or stage.config.get("after", stage.traits.span_ns)
+    return 1 + int(span_ns) + sum(int(stage.config.get("clock", {}).get(name, 0)) for name in _WAITS)
+
+
+def _holding(stages: Sequence[StageInfo]) -> Holding:
+    return Holding(digest(sorted(map(_settings, stages))), min(LAST_NS, sum(map(_hold_ns, stages))))
+
+
+def _selects(stage: StageInfo) -> bool:
+    spreads = any(function.startswith("spread") for function in stage.config.get("functions", ()))
+    return spreads or stage.kind == "take" or stage.traits.selects or stage.traits.keeps in _SELECTING
+
+
+def _shape(graph: Graph, wiring: Dependencies, route: Route[Any]) -> OutputShape:
+    writers = wiring.writers.get(route, [])
+    names = (*wiring.upstream([route]).operators.difference(writers), *writers)
+    stages = [stage for name in names for stage in wiring.operators[name].stages]
+    holding = [own for own in stages if own.traits.keeps in _HOLDING or "clock" in own.config]
+    is_window = is_window_output(wiring, route)
+    window = holding[-1].config if is_window else {}
+    regrouping = [_settings(own) for own in stages if own.traits.sets_key and own.kind != "foreign"]
+    return OutputShape(
+        _holding(holding),
+        _holding(holding[:-1] if is_window else holding),
+        digest((sorted(regrouping), sorted(key_digests(graph, wiring, writers).values()))),
+        any(map(_selects, stages)),
+        is_window and window.get("slide") in (None, window.get("width")),
+        any(own.traits.is_event_window for own in stages),
+        window.get("gap", 0),
+    )
+
+
+def output_shapes(
+    graph: Graph, wiring: Dependencies, outputs: Sequence[Route[Any]]
+) -> dict[str, OutputShape]:
+    """Return the shape of each output, by its address."""
+    return {route.address: _shape(graph, wiring, route) for route in outputs}
