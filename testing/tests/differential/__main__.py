@@ -20,7 +20,9 @@ def main() -> int:
         "--mesh", action="store_true", help="run in a simulated mesh, not on the engine alone"
     )
     parser.add_argument("--rewinds", action="store_true", help="begin with wrong code, and rewind")
-    parser.add_argument("--edits", action="store_true", help="edit the program, load history, and rewind")
+    parser.add_argument(
+        "--edits", action="store_true", help="edit the program, replace its nodes, and load history"
+    )
     parser.add_argument("--alarms", action="store_true", help="also draw hysteresis with delays")
     parser.add_argument(
         "--billing", action="store_true", help="also draw customers, totals so far and shifts"

@@ -174,7 +174,7 @@ def _with_wrong_clock(output: Output) -> list[Span]:
 def _late(output: Output) -> list[Span]:
     """Return the rows that may be final before all their input is there, in its last version."""
     plan = output.plan
-    is_replayed = output.name == REPLAY or plan.edit is not None
+    is_replayed = output.name == REPLAY or plan.is_rewound_at_end
     # A version of a table applies to all later readings.
     spans = [Span(own.device, own.event_s, inf if own.side == 2 else own.event_s) for own in plan.late]
     if any(stage.by_time for stage in output.stages):
@@ -188,7 +188,7 @@ def _late(output: Output) -> list[Span]:
 def _unrepaired(output: Output) -> list[Span]:
     if output.is_repaired:
         return []
-    return [*_too_early(output), *(() if output.plan.edit else _late(output))]
+    return [*_too_early(output), *(() if output.plan.is_rewound_at_end else _late(output))]
 
 
 def _behind_gaps(output: Output) -> list[Span]:

@@ -16,6 +16,7 @@ from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.outcome import Outcome
 from testing.tests.differential.outputs import REPLAY, Output, consumer_name
 from testing.tests.differential.plan import Correction, Plan, Reading, draw_plan
+from testing.tests.differential.versions import all_differences
 
 COMMAND: Final = "python -m testing.tests.differential"
 type Option = Literal["mesh", "rewinds", "edits", "alarms", "billing", "link"]
@@ -65,9 +66,9 @@ def _has_rows(plan: Plan) -> bool:
 
 def verdict_of(outcome: Outcome) -> Verdict:
     def is_explained(allowances: list[Allowance]) -> bool:
-        return not set(Comparison(outcome, allowances).differences()) - {NOTHING_COMPARED}
+        return not set(all_differences(outcome, allowances)) - {NOTHING_COMPARED}
 
-    differences = Comparison(outcome).differences()
+    differences = all_differences(outcome)
     needed = list(ALLOWANCES)
     if not differences or NOTHING_COMPARED in differences or not is_explained(needed):
         return Verdict(differences, [])

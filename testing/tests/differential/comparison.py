@@ -18,7 +18,14 @@ from testing.tests.differential.losses import (
 )
 from testing.tests.differential.oracle import SECOND, Row, results
 from testing.tests.differential.outcome import Outcome, ReportedGap, row_of
-from testing.tests.differential.outputs import BILLS, BILLS_COPY, PROMPT, Output, consumer_name
+from testing.tests.differential.outputs import (
+    BILLS,
+    BILLS_COPY,
+    PROMPT,
+    Output,
+    consumer_name,
+    of_two_versions,
+)
 from testing.tests.differential.plan import CLOSED, COPY, Reading
 
 NOTHING_COMPARED: Final = "no row was compared"
@@ -42,8 +49,8 @@ class Comparison:
 
     def differences(self) -> list[str]:
         plan = self._plan
-        # The rewind after an edit leaves out `PROMPT`.
-        skipped = (BILLS, BILLS_COPY, CLOSED, *[PROMPT] * bool(plan.edit))
+        # The rewind after an edit leaves out `PROMPT`. `VersionComparison` has the outputs of two versions.
+        skipped = (BILLS, BILLS_COPY, CLOSED, *[PROMPT] * bool(plan.edit), *of_two_versions(plan))
         outputs = [Output(plan, name) for name in self._outcome.stored if name not in skipped]
         # One loss has to explain all outputs.
         of_rows: list[list[str]] = []
@@ -58,7 +65,7 @@ class Comparison:
             *(f"{COPY}: {text}" for text in (self._of_copy() if plan.link else ())),
             *(f"{BILLS_COPY}: {text}" for text in (self._of_bills() if plan.link else ())),
             *(f"{CLOSED}: {text}" for text in (self._of_closed() if CLOSED in self._outcome.stored else ())),
-            *[NOTHING_COMPARED] * (not any(map(self.compared, outputs))),
+            *[NOTHING_COMPARED] * (not (of_two_versions(plan) or any(map(self.compared, outputs)))),
         ]
 
     def compared(self, output: Output) -> list[Row]:
@@ -114,7 +121,7 @@ class Comparison:
             Flaw.NO_GAP: [
                 row
                 for row in complete - final
-                if row[:3] not in marked and not any(_covers(gap, row) for gap in gaps)
+                if row[:3] not in marked and not any(covers(gap, row) for gap in gaps)
             ],
             Flaw.NO_TAINT: final - partial - complete,
             Flaw.NOT_EARLY: final - partial - complete - self._final(name, _EARLY),
@@ -137,7 +144,7 @@ class Comparison:
         if gaps := [gap for gap in due if not self._is_planned(output, spans, gap)]:
             yield f"{len(gaps)} {Flaw.GAP}: {', '.join(map(self._gap_text, gaps[:_SHOWN]))}"
         # Before the rewind that follows an edit, a backfill is late.
-        if name in self._outcome.late and not spans and not self._plan.edit:
+        if name in self._outcome.late and not spans and not self._plan.is_rewound_at_end:
             yield "reports late events, although none can be late"
         taints = {taint for event in events for taint in event.taints if not taint.startswith(_HARMLESS)}
         if taints := taints - {_PARTIAL, _EARLY, _OUT_OF_ORDER, _RECOMPUTED}:
@@ -263,6 +270,6 @@ def _device(row: Row | ReportedGap) -> str | None:
     return row.device or (row.key[: len("truck-1")] if row.key and row.key.startswith("truck") else None)
 
 
-def _covers(gap: ReportedGap, row: Row) -> bool:
+def covers(gap: ReportedGap, row: Row) -> bool:
     has_key = gap.device in (None, row.device) and gap.key in (None, row.key)
     return has_key and (gap.since_ns or 0) <= row.time <= (gap.until_ns or inf)

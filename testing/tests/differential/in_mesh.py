@@ -6,7 +6,6 @@ import shutil
 import time
 from datetime import UTC, datetime
 from functools import partial
-from operator import attrgetter
 from typing import Any, Final
 
 import meshfold as mf
@@ -22,13 +21,19 @@ from meshfold_mesh.durable.entry import pack, unpack
 from meshfold_mesh.durable.reading.gap_detector import REFILL_NS
 from meshfold_security import Header
 from meshfold_testing.mesh import LINK_NODE
-from testing.tests.differential.comparison import Comparison
 from testing.tests.differential.link_plan import RECOVERY_S, link_node, relay_name
 from testing.tests.differential.linked_sites import link_sites
 from testing.tests.differential.oracle import SECOND, Row
 from testing.tests.differential.outcome import Outcome, ReportedGap
-from testing.tests.differential.outputs import BILLS, BILLS_COPY, PROMPT, REPLAY, Output, consumer_name
-from testing.tests.differential.pipelines import TIME_WINDOWS
+from testing.tests.differential.outputs import (
+    BILLS,
+    BILLS_COPY,
+    PROMPT,
+    REPLAY,
+    Output,
+    consumer_name,
+    variant_name,
+)
 from testing.tests.differential.plan import (
     CLOSED,
     COPY,
@@ -55,12 +60,11 @@ from testing.tests.differential.stages import (
     output_route,
     price_route,
 )
+from testing.tests.differential.versions import all_differences
 
 #: The site of the devices and the first of several consumers, if the plan has a link.
 FIELD: Final = "field"
 AUDITOR: Final = "auditor"
-#: The node that reads the results before and after a deploy.
-WITNESS: Final = "worker-witness"
 #: The node whose sources carry all devices, in that layout.
 GATEWAY: Final = "gateway"
 GRACE: Final = "30d"
@@ -127,8 +131,7 @@ class _Run:
         self._check = Check()
         #: by the `id` of a reading
         self._events: dict[int, mf.Event[float]] = {}
-        #: the final results of the edited consumer before its deploy
-        self._published: list[mf.Event[float]] = []
+        self._is_deployed = False
         self._sources = {side: SimulatedSource() for side in plan.sides}
         #: the readings of the devices that cannot reach their source, each with what happens to it
         self._buffers: dict[str, list[tuple[Reading, str]]] = {}
@@ -157,13 +160,17 @@ class _Run:
             await self._wait_until(min(plan.close_s, plan.steps[-1].at_s + 2 * REFILL_NS // SECOND))
         await self._wait_until(plan.close_s)
         await self._finish_rewinds(0)
-        replay = partial(self._consume, REPLAY, self._input(0, self._mesh), self._mesh)
-        await self._mesh.start((REPLAY, replay))
         sites = {consumer_name(number): self._site_of(number) for number in range(len(plan.consumers))}
         sites |= {COPY: self._far, BILLS: self._field, BILLS_COPY: self._far} if plan.link else {}
         if plan.closed_s is not None:
             sites[CLOSED] = self._mesh
-        await self._collect(sites | {PROMPT: self._mesh, REPLAY: self._mesh})
+        if edit := plan.edit:
+            sites |= dict.fromkeys(map(variant_name, range(len(edit.variants))), self._site_of(edit.consumer))
+        else:
+            replay = partial(self._consume, REPLAY, self._input(0, self._mesh), self._mesh)
+            await self._mesh.start((REPLAY, replay))
+            sites |= {PROMPT: self._mesh, REPLAY: self._mesh}
+        await self._collect(sites)
         for site in dict.fromkeys((self._mesh, self._field, self._far)):
             status = await site.status()
             findings = [*status.problems, *status.warnings]
@@ -180,38 +187,20 @@ class _Run:
                     self._outcome.problems.append(f"{row['name']}: {lost}")
         return self._outcome
 
-    async def _final_results(self, number: int) -> list[mf.Event[float]]:
-        witness = self._site_of(number).node(WITNESS)
-        assert witness is not None
-        history = await witness.history(output_route(consumer_name(number)), replaced=True)
-        return [event for event in history if not (event.provisional or event.replaces)]
-
     async def _deploy(self, edit: Edit) -> None:
-        self._published = await self._final_results(edit.consumer)
-        self._versions[edit.consumer] = self._plan.consumers[edit.consumer]
         site, names = self._nodes[f"worker-{edit.consumer}"]
+        if edit.replaces_after:
+            # A node can only join while it is connected.
+            await self._reconnect(f"worker-{edit.consumer}")
         for name in names:
-            site.kill(name)
+            await site.stop(name) if edit.replaces_after == "stop" else site.kill(name)
+        self._versions[edit.consumer] = self._plan.consumers[edit.consumer]
+        self._is_deployed = True
+        self._outcome.deployed_ns = time.time_ns()
         for name in names:
-            site.launch(name)
-
-    async def _check_published(self, edit: Edit) -> None:
-        """A deploy neither removes a result, nor publishes a window again."""
-        await self._mesh.advance(RECOVERY_S if self._plan.driver == "link" else CROSSING_S)
-        events = await self._final_results(edit.consumer)
-        before = {event.id: event.value for event in self._published}
-        if not before.items() <= {event.id: event.value for event in events}.items():
-            self._outcome.problems.append("the deploy has changed earlier results")
-        window_of = attrgetter("device", "key", "window_start", "window_end")
-        windows = set(map(window_of, self._published))
-        if self._versions[edit.consumer].stages[-1].kind in TIME_WINDOWS and any(
-            window_of(event) in windows for event in events if event.id not in before
-        ):
-            self._outcome.problems.append("the deploy has published a window again")
+            await site.replace(name) if edit.replaces_after else site.launch(name)
 
     async def _rewind(self, rewind: Rewind) -> None:
-        if self._plan.edit:
-            await self._check_published(self._plan.edit)
         self._versions[rewind.consumer] = self._plan.consumers[rewind.consumer]
         to = "first" if rewind.since_s is None else self._iso(rewind.since_s)
         workers = {consumer_name(rewind.consumer): f"worker-{rewind.consumer}"}
@@ -296,17 +285,16 @@ class _Run:
             self._nodes[f"worker-{number}"] = (site, names)
             for name in names:
                 await site.start((name, partial(self._consume, number, source, site)))
-        await self._mesh.start(
-            (PROMPT, partial(self._consume, PROMPT, self._input(0, self._mesh), self._mesh))
-        )
+        if not plan.edit:
+            await self._mesh.start(
+                (PROMPT, partial(self._consume, PROMPT, self._input(0, self._mesh), self._mesh))
+            )
         if plan.closed_s is not None:
             await self._mesh.start(
                 (CLOSED, partial(self._consume, CLOSED, self._input(0, self._mesh), self._mesh))
             )
         if plan.link:
             await self._start_copy(plan.link)
-        if plan.edit:
-            await self._site_of(plan.edit.consumer).start(WITNESS)
         assert time.time_ns() < plan.start_ns
 
     async def _start_copy(self, link: Link) -> None:
@@ -385,6 +373,11 @@ class _Run:
         further = self._input(1, site), self._input(2, site)
         pipe = build(node.pipe(source), consumer.stages, *further, self._check.value)
         pipe.into(output_route(name), name=name, **options)
+        edit = self._plan.edit
+        for place, variant in enumerate(edit.variants if edit and edit.consumer == number else ()):
+            stages = variant.stages if self._is_deployed else variant.old_stages
+            pipe = build(node.pipe(self._input(0, site)), stages, *further, self._check.value)
+            pipe.into(output_route(variant_name(place)), name=variant_name(place), failover=consumer.failover)
 
     async def _wait_until(self, at_s: int) -> None:
         while (left_s := (self._plan.time_ns(at_s) - time.time_ns()) / SECOND) > 1e-3:
@@ -543,7 +536,7 @@ class _Run:
                 outcome.gaps[name] = await _gaps(await site.until(partial(site.node, AUDITOR)), name)
             if CLOSED in sites:
                 await self._list_differences()
-            if not Comparison(outcome).differences():
+            if not all_differences(outcome):
                 break
         await self._mesh.advance(REPEAT_S)
 

@@ -78,6 +78,8 @@ METERS: Final = ("increase", "time_weighted_mean")
 NO_MATCH: Final = 7
 #: The value for which the stage `check` raises an exception. The device has recorded it, so it counts here.
 INVALID: Final = 99
+#: The stage `mark` adds this, so that a result shows which version has computed it.
+MARK: Final = 0.5
 #: The limits of `hysteresis`.
 LOW: Final = 2
 HIGH: Final = 5
@@ -110,6 +112,9 @@ def results(
             rows = [_regrouped(stage, row) for row in rows]
         elif stage.kind == "map":
             rows = [row._replace(value=row.value * 2) for row in rows]
+        elif stage.kind in ("wrong_map", "mark"):
+            added = MARK if stage.kind == "mark" else 3
+            rows = [row._replace(value=row.value + added * (row.time >= stage.span_ns)) for row in rows]
         elif stage.kind == "filter":
             rows = [row for row in rows if row.value % 3 != 1]
         elif stage.kind == "join":
@@ -161,7 +166,7 @@ def _metered(stage: Stage, rows: list[Row], end: int) -> float:
         # Random values are no counter, and would leave most results in doubt. So it counts seconds.
         return sum(b.time // SECOND - a.time // SECOND for a, b in pairwise(rows))
     times = [*(max(row.time, end - stage.span_ns) for row in rows), end]
-    area = sum(int(row.value) * (to - since) for row, (since, to) in zip(rows, pairwise(times), strict=True))
+    area = sum(row.value * (to - since) for row, (since, to) in zip(rows, pairwise(times), strict=True))
     return whole(area / (end - times[0]))
 
 

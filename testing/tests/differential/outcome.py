@@ -39,6 +39,8 @@ class Outcome:
     when_closed: list[mf.Event[Any]] = field(default_factory=list[mf.Event[Any]])
     #: the differences that it lists in the end, each as the stored and the recomputed row
     listed: list[tuple[Row | None, Row | None]] = field(default_factory=list[tuple[Row | None, Row | None]])
+    #: when the earlier version of an edited consumer has stopped
+    deployed_ns: int = 0
     #: what else is wrong
     problems: list[str] = field(default_factory=list[str])
     _places: dict[int, int] = field(default_factory=dict[int, int])

@@ -19,6 +19,18 @@ def consumer_name(number: int) -> str:
     return f"live-{number}"
 
 
+def variant_name(number: int) -> str:
+    return f"edited-{number}"
+
+
+def of_two_versions(plan: Plan) -> list[str]:
+    """Return the outputs that keep results of an earlier version, and those that are computed from them."""
+    if (edit := plan.edit) is None or plan.is_rewound_at_end:
+        return []
+    chain = range(edit.consumer, len(plan.consumers)) if edit.kind != "none" else ()
+    return [*map(consumer_name, chain), *map(variant_name, range(len(edit.variants)))]
+
+
 class Output(NamedTuple):
     plan: Plan
     #: that of its consumer
@@ -39,7 +51,7 @@ class Output(NamedTuple):
     @property
     def chain(self) -> list[str]:
         """The consumers from the devices to this output."""
-        if self.name in (REPLAY, PROMPT, CLOSED):
+        if self.name in (REPLAY, PROMPT, CLOSED) or self.name.startswith("edited"):
             return [self.name]
         return [*map(consumer_name, range(self._count - 1)), self.name]
 

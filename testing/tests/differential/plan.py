@@ -138,6 +138,14 @@ class Rewind(NamedTuple):
     since_s: int | None
 
 
+class Variant(NamedTuple):
+    """A further consumer of the readings, which is deployed together with an `Edit`."""
+
+    kind: str
+    old_stages: tuple[Stage, ...]
+    stages: tuple[Stage, ...]
+
+
 class Edit(NamedTuple):
     """A consumer has other stages until the fault `deploy`."""
 
@@ -145,6 +153,9 @@ class Edit(NamedTuple):
     consumer: int
     old_stages: tuple[Stage, ...]
     has_backfill: bool = False
+    #: whether its nodes are restarted, or replaced after a `stop` or a `crash`
+    replaces_after: Literal["", "stop", "crash"] = ""
+    variants: tuple[Variant, ...] = ()
 
 
 class Link(NamedTuple):
@@ -239,6 +250,11 @@ class Plan:
         """The readings and the rows of tables that are drawn as late, or are corrected."""
         corrected = [step.reading for step in self.steps if isinstance(step, Correction)]
         return [*corrected, *(step for step in self.steps if isinstance(step, Reading) and step.cause)]
+
+    @property
+    def is_rewound_at_end(self) -> bool:
+        """Whether one rewind follows an edit and all input."""
+        return self.edit is not None and bool(self.rewinds)
 
     @property
     def is_redriven(self) -> bool:

@@ -16,6 +16,7 @@ from testing.tests.differential.oracle import (
     INVALID,
     LANDLORD,
     LOW,
+    MARK,
     MOVER,
     NO_MATCH,
     SECOND,
@@ -63,7 +64,7 @@ def _with_choices(stages: Sequence[Stage]) -> Iterator[Stage]:
     """Insert the choice that a stage needs if it takes only final results of a window over all devices."""
     is_merged = waits = False
     for stage in stages:
-        if waits and stage.kind not in ("map", "wrong_map", "key_by", *TIME_WINDOWS):
+        if waits and stage.kind not in ("map", "wrong_map", "mark", "key_by", *TIME_WINDOWS):
             waits = False
             yield Stage("final")
         is_merged |= stage.kind == "key_by"
@@ -166,6 +167,8 @@ def _other(pipe: Pipeline[float, Any], stage: Stage) -> Pipeline[Any, Any]:
             pipe = pipe.map(lambda value: value * 2) if stage.in_python else pipe.map(mf.value * 2)
         case "filter":
             pipe = pipe.filter((lambda value: value % 3 != 1) if stage.in_python else mf.value % 3 != 1)
+        case "mark":
+            pipe = pipe.map(mf.value + MARK)
         case "wrong_map":
             pipe = pipe.map(mf.value + if_else(event_time < stage.span_ns, 0.0, 3.0))
         case "wrong_filter":

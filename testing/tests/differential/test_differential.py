@@ -20,6 +20,8 @@ pytestmark = pytest.mark.slow
 #: Together they draw every stage and every loss.
 ENGINE_SEEDS = (*range(1, 41), 48, 51, 82)
 MESH_SEEDS = range(1, 31)
+#: Together they draw every edit.
+EDIT_SEEDS = (*range(20, 29), 30, 32, 58)
 #: With rewinds, its copy is behind two links, and has read results that are corrected later.
 LINK_SEED = 12
 #: By their options: the seeds that must fail, and only because of the bugs among the allowances.
@@ -127,18 +129,18 @@ def test_a_copy_behind_a_link_agrees_with_the_oracle_and_with_its_original(check
     check("mesh", "link", *options)
 
 
-@pytest.mark.seeds(range(20, 32), new=100)
+@pytest.mark.seeds(EDIT_SEEDS, new=100)
 def test_a_rewind_after_an_edit_and_a_backfill_agrees_with_the_oracle(check) -> None:
     check("edits")
 
 
-@pytest.mark.seeds([1], new=30)
-def test_a_deploy_in_a_mesh_keeps_its_results_until_the_rewind(check) -> None:
+@pytest.mark.seeds([6], new=30)
+def test_deploys_in_a_mesh_agree_with_the_oracle_without_a_rewind(check) -> None:
     check("mesh", "edits")
 
 
 def test_the_seeds_draw_every_edit_and_a_backfill() -> None:
-    edits = [plan_of(seed, ["edits"]).edit for seed in range(20, 32)]
+    edits = [plan_of(seed, ["edits"]).edit for seed in EDIT_SEEDS]
     assert {edit.kind for edit in edits if edit} == set(EDITS)
     assert any(edit.has_backfill for edit in edits if edit)
 
