@@ -311,7 +311,7 @@ class GraphDefinition(TaskDefinition):
             if not (is_written and graph.results.cuts.is_needed(route.address)):
                 continue
             last = await self._last_results(context, checkpoints, graph, route)
-            graph.results.cuts.set(graph.graph, route, last, first_ns)
+            graph.results.cuts.follow(graph.graph, route, last, first_ns)
             before_ns = saved_widths(checkpoints.state.parts).get(route.address, 0)
             if before_ns != (after_ns := self._spec.widths_ns.get(route.address, 0)):
                 graph.repairs.past.record_widths(route.address, before_ns, after_ns)

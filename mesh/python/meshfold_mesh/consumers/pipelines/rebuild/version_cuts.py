@@ -106,7 +106,7 @@ class VersionCuts:
         #: `Rewind.continued` for the cuts that this run has set
         self.continued: Final[dict[str, int]] = {}
         #: what it has found since this list was last cleared
-        self.doubts: Final[list[Doubt]] = []
+        self.doubts: list[Doubt] = []
         self._changed()
 
     @staticmethod
@@ -161,7 +161,7 @@ class VersionCuts:
         """Whether only a replay finds the results of the input that the earlier version has held."""
         return any(cut.hold_ns for cut in self._cuts.values())
 
-    def set(self, graph: Graph, output: Route[Any], last: LastResults, first_ns: int | None) -> None:
+    def follow(self, graph: Graph, output: Route[Any], last: LastResults, first_ns: int | None) -> None:
         """Let the results on an output follow those of the earlier version.
 
         :param first_ns: from this time on, that version had all input of this one. None if it had not
