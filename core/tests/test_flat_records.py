@@ -64,8 +64,8 @@ VALUES = [
     '"\\ud800"',
     '"\x01"',
     '"\\n"',
+    *map(str, (2**63 - 1, 2**63, 2**64, -(2**63), -(2**63) - 1)),
 ]
-VALUES += map(str, (2**63 - 1, 2**63, 2**64, -(2**63), -(2**63) - 1))
 
 
 def encoded(members: dict[str, str], end: str = "}") -> bytes:

@@ -61,10 +61,8 @@ class ParquetFile:
         schema = table_of(layout, []).schema
         # Times and ids do not repeat, so building their dictionaries would be wasted.
         repeating = [name for name in schema.names if name not in (layout.time, layout.id)]
-        is_flat = not any(pa.types.is_nested(kind) for kind in schema.types)
-        self._writer = pq.ParquetWriter(
-            file, schema, compression="zstd", use_dictionary=repeating if is_flat else True
-        )
+        dictionaries: Any = any(map(pa.types.is_nested, schema.types)) or repeating
+        self._writer = pq.ParquetWriter(file, schema, compression="zstd", use_dictionary=dictionaries)
 
     def write(self, events: Sequence[Event[Any]]) -> None:
         """Add events."""

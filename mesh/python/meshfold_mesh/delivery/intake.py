@@ -119,7 +119,9 @@ class Intake:
 
         Otherwise return nothing, and report nothing. The caller has checked the findings.
         """
-        route, meta, payload = self.route, batch.meta, batch.payload
+        route = self.route
+        meta = batch.meta
+        payload = batch.payload
         if payload is None or batch.schema_id != route.schema.id or Reference.may_be_in(meta):
             return []
         device = route.addr.device_of(batch.route.addr)

@@ -96,7 +96,8 @@ class RangeReader(EntryReader):
         if (tail := self._tail) is None or tail.following is None or first < tail.first_seq:
             return await super()._new_consumer(after)
         messages = [message for message in tail.messages if first <= message.seq <= self.last_seq]
-        self._left, self._end_seq = len(messages), 0
+        self._left = len(messages)
+        self._end_seq = 0
         following = structs.replace(tail.following, backlog=len(messages))
         consumer = ConsumerBuffer(following, after, self._jetstream.outages, int, windowed=False)
         consumer.queue += messages

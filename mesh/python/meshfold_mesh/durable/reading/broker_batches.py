@@ -306,7 +306,8 @@ class BrokerBatches:
         if (events := self._ahead.next_events(first, frames.start, frames.upcoming, join=join)) is None:
             return self._take_next_report(first)
         writer, content, entry, ends, start, times = events
-        route, last = writer.route, writer.last
+        route = writer.route
+        last = writer.last
         sender = writer.checked.header.sender_tag
         if last.group and not self._groups.is_current(route.addr, sender, last.group, entry):
             return None

@@ -303,7 +303,8 @@ class LocalBatches:
         self._opener.require(action, route)
         if join and reader is self._last and (events := self._next_events(reader)) is not None:
             frames = (entry.data[4:] for entry, _ in events.ends)
-            opened, description = events.writer.opened(events.content), events.writer.last.description
+            opened = events.writer.opened(events.content)
+            description = events.writer.last.description
             batch = events.with_times(self._add(events.entry, route, frames, opened, description))
             for _ in events.ends:
                 self._entries.popleft()

@@ -27,7 +27,7 @@ from meshfold_core.errors import DecodeError, MeshfoldError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.consumers.batch_decoder import BatchDecoder, DecodedBatch
+from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.dead_letter_accounts import DeadLetterAccounts
 from meshfold_mesh.consumers.dead_letters import TOO_LATE, DeadLetterRecord
 from meshfold_mesh.consumers.fair_scheduler import STEP_S
@@ -50,7 +50,6 @@ from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.skip_rules import covered, skipped_numbers, uncovered
 from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.delivery.batch import Batch
-from meshfold_mesh.delivery.reader_findings import NO_FINDINGS
 from meshfold_mesh.durable import LogReader, ReaderOffset
 from meshfold_mesh.durable.reading.unread_events import (
     RouteReport,
@@ -59,7 +58,7 @@ from meshfold_mesh.durable.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.supersessions import NEVER
-from meshfold_native import Gap, Report, clear_recomputed, limit_report
+from meshfold_native import Gap, Report, limit_report
 
 __all__ = ("BATCHES_MAX", "EVENTS_MAX", "SPAN_NS", "TaskInputs")
 
@@ -661,38 +660,6 @@ class TaskInputs(ABC):
         current.items = [*(current.items or ()), *items]
         if not current.items:
             self._finish(current)
-
-    @property
-    def _takes_all(self) -> bool:
-        """Whether `_begin` would pass on each first version as it is."""
-        graph = self._graph
-        is_selecting = graph.replay.rewind or graph.replay.backfill or graph.commands.skip_rules
-        has_unreadable = self.reader.unreadable != self._unreadable
-        return not (
-            is_selecting
-            or graph.head.marks.recomputed
-            or self.revisions.has_stored_corrections
-            or has_unreadable
-        )
-
-    def _add_plain(self, batch: Batch, stream_offset: StreamOffset, decoder: BatchDecoder) -> bool:
-        """While `_takes_all`, do what `_add` and `_begin` would with an ordinary batch. False for others."""
-        has_findings = structs.replace(batch.findings, previous_seq=0, states=None) != NO_FINDINGS
-        if has_findings or not batch.count or self._log.supersessions.superseded_ns(batch) < NEVER:
-            return False
-        route = self._routes.given(batch.route)
-        if not (events := decoder.plain_events(route, batch)) or clear_recomputed(events) is not None:
-            return False
-        self.revisions.end_backlog(batch.stored_ns)
-        self._graph.dead.remove_those_of(events)
-        accounts = self._accounts[route]
-        account = accounts.of(batch)
-        account.offered += batch.count
-        account.delivered += batch.count
-        accounts.rate.record(self._clock.mono_ns(), batch.count, None)
-        size_bytes = 1 + len(batch.meta) + len(batch.payload or b"")
-        self._batches.append(CurrentBatch(batch, stream_offset, [WorkItem(events)], size_bytes))
-        return True
 
     def count_skipped(self, count: int) -> None:
         """Count invalid events of the last work item that get no dead letter."""

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
+from msgspec import structs
+
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, SchemaMismatch
 from meshfold_mesh.base.polling import poll_until
@@ -15,8 +17,13 @@ from meshfold_mesh.consumers.pipelines.inputs.task_inputs import BATCHES_MAX, EV
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
+from meshfold_mesh.delivery.batch import Batch
+from meshfold_mesh.delivery.reader_findings import NO_FINDINGS
 from meshfold_mesh.durable import LogReader
 from meshfold_mesh.durable.reading.seeker import Seeker
+from meshfold_mesh.protocol.store import StreamOffset
+from meshfold_mesh.protocol.supersessions import NEVER
+from meshfold_native import clear_recomputed
 
 __all__ = ("UnpartitionedInputs",)
 
@@ -152,7 +159,7 @@ class UnpartitionedInputs(TaskInputs):
         until_ns = self._graph.input_time(batches[0].batch) + SPAN_NS
         stream_offset = offset.stream_offset
         for batch in reader.arrived(join=self._may_join):
-            if takes_all and self._add_plain(batch, stream_offset, self._decoder):
+            if takes_all and self._add_plain(batch, stream_offset):
                 is_small = batch.count * len(batches) < EVENTS_MAX and len(batches) < BATCHES_MAX
                 is_open = is_small and self._graph.input_time(batch) < until_ns
             else:
@@ -167,6 +174,38 @@ class UnpartitionedInputs(TaskInputs):
                 break
             stream_offset = offset.stream_offset
         return len(batches) > count
+
+    @property
+    def _takes_all(self) -> bool:
+        """Whether `_begin` would pass on each first version as it is."""
+        graph = self._graph
+        is_selecting = graph.replay.rewind or graph.replay.backfill or graph.commands.skip_rules
+        has_unreadable = self.reader.unreadable != self._unreadable
+        return not (
+            is_selecting
+            or graph.head.marks.recomputed
+            or self.revisions.has_stored_corrections
+            or has_unreadable
+        )
+
+    def _add_plain(self, batch: Batch, stream_offset: StreamOffset) -> bool:
+        """While `_takes_all`, do what `_add` and `_begin` would with an ordinary batch. False for others."""
+        has_findings = structs.replace(batch.findings, previous_seq=0, states=None) != NO_FINDINGS
+        if has_findings or not batch.count or self._log.supersessions.superseded_ns(batch) < NEVER:
+            return False
+        route = self._routes.given(batch.route)
+        if not (events := self._decoder.plain_events(route, batch)) or clear_recomputed(events) is not None:
+            return False
+        self.revisions.end_backlog(batch.stored_ns)
+        self._graph.dead.remove_those_of(events)
+        accounts = self._accounts[route]
+        account = accounts.of(batch)
+        account.offered += batch.count
+        account.delivered += batch.count
+        accounts.rate.record(self._clock.mono_ns(), batch.count, None)
+        size_bytes = 1 + len(batch.meta) + len(batch.payload or b"")
+        self._batches.append(CurrentBatch(batch, stream_offset, [WorkItem(events)], size_bytes))
+        return True
 
     async def _decode(self, current: CurrentBatch) -> None:
         if current.batch.is_progress:
