@@ -35,7 +35,8 @@ def _run(name: str, hertz: int, warm_s: int, seconds: int, *, is_ours: bool) -> 
         (bench.folder / "tags.csv").write_text(tags_csv(TAGS))
         if is_ours:
             bench.mesh()
-        bench.program("gateway", _OURS if is_ours else _THEIRS)
+        ours = [*_OURS, f"--context={bench.folder}/mesh/context.json"]
+        bench.program("gateway", ours if is_ours else _THEIRS)
         plant.call(f"run_{protocol}", hertz, warm_s)
         with bench.measuring(f"{name}-{hertz}-{'meshfold' if is_ours else 'telegraf'}") as usage:
             plant.call(f"run_{protocol}", hertz, seconds)
