@@ -41,6 +41,8 @@ WAIT_S: Final = 5.0
 #: The result time that the first repair covers, and by how much the next one may be longer.
 FIRST_SPAN_NS: Final = 3600 * 10**9
 GROWTH_MAX: Final = 4
+#: The same after one that has found nothing before the first result, from where it is decades to 1970.
+EMPTY_GROWTH: Final = 1024
 
 
 class _Snapshot(NamedTuple):
@@ -194,6 +196,8 @@ class DifferenceLists:
                 made.rows.append(_row(change, past.kept_ns))
                 room_bytes -= made.rows[-1][1]
             growth = min(GROWTH_MAX, EVENTS_PER_REPAIR / max(1, events))
+            if not events and end_ns <= oldest_ns:
+                growth = EMPTY_GROWTH
             span_ns = max(10**9, lookback_ns, int(span_ns * growth))
             end_ns = since_ns
         return made._replace(summary=summary)
