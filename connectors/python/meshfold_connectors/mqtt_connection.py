@@ -131,7 +131,8 @@ class _Client(paho.Client):
     def _handle_publish(self) -> MQTTErrorCode:
         is_v5 = self.protocol == paho.MQTTv5
         try:
-            flags, packet = self._in_packet["command"], bytes(self._in_packet["packet"])
+            flags = self._in_packet["command"]
+            packet = bytes(self._in_packet["packet"])
             qos = (flags & _QOS_BITS) >> 1
             if is_v5:
                 packet, self.user_properties = split_properties(packet, has_id=qos > 0)
@@ -145,8 +146,10 @@ class _Client(paho.Client):
             # paho has the handshake of QoS 2, and rejects what is malformed.
             self._in_packet["packet"] = bytearray(packet)
             return super()._handle_publish()
-        topic, mid = packet[2:id_at].decode(), int.from_bytes(packet[id_at:id_end])
-        retain, dup = bool(flags & _RETAIN_BIT), bool(flags & _DUP_BIT)
+        topic = packet[2:id_at].decode()
+        mid = int.from_bytes(packet[id_at:id_end])
+        retain = bool(flags & _RETAIN_BIT)
+        dup = bool(flags & _DUP_BIT)
         self.on_decoded(
             Message(topic, packet[payload_at:], mid, qos, retain, dup, self.user_properties or None)
         )
