@@ -225,6 +225,22 @@ def test_a_successor_reads_no_further_back_than_its_predecessor():
     simulate(scenario, rules=rules + nodes)
 
 
+def test_a_sample_that_the_predecessor_has_held_is_no_doubtful_repeat():
+    async def centre(node, stop):
+        node.pipe(KWH).sample("5s").into(MINUTES, name="samples")
+
+    async def scenario(mesh):
+        meter, _ = await mesh.start("meter", centre)
+        await meter.publish(KWH, 1, until="processed")
+        await mesh.stop("centre")
+        await mesh.replace("centre")
+        await mesh.advance(15)
+        samples = await meter.history(MINUTES)
+        assert ([(own.value, own.taints) for own in samples], samples.gaps) == ([(1, [])], ())
+
+    simulate(scenario)
+
+
 def test_a_window_that_only_a_progress_report_has_closed_is_no_doubtful_repeat():
     async def centre(node, stop):
         node.pipe(KWH).tumbling_window("2s", aggregate=mf.sum_()).into(MINUTES, name="minutes")

@@ -122,8 +122,8 @@ class ResultRepeats:
                 await self._add_loss(address, earlier.restore)
             if earlier.until_ns and earlier.stored is None:
                 is_old = any(event.time <= earlier.until_ns + self._lookahead_ns for event in events)
-                # A progress report can close a window that it has had since an earlier run.
-                has_state = earlier.restore or (self._windows_ns[address] and self._first_ns)
+                # A progress report can release a result that it has held since an earlier run.
+                has_state = earlier.restore or (self._spec.shapes[address].holding.ns and self._first_ns)
                 has_old_state = has_state and self._newest_ns.get(address, 0) <= earlier.until_ns
                 if is_old or (has_old_state and earlier.is_recent):
                     await earlier.fetch(self._context.scope, waits_offline=is_old)
