@@ -320,7 +320,12 @@ impl Node {
     }
 
     /// Tell each stage what the later ones need. `beat_of` returns that for the readers of a route.
-    pub(crate) fn connect(&mut self, id: u32, beat_of: impl Fn(usize) -> Option<Beat>) {
+    pub(crate) fn connect(
+        &mut self,
+        id: u32,
+        is_batch: bool,
+        beat_of: impl Fn(usize) -> Option<Beat>,
+    ) {
         let blocks = self.blocks_progress;
         let beat_of = |route| beat_of(route).map(|beat| if blocks { Beat::NEVER } else { beat });
         let (mut beat, mut takes_provisional) = match self.sink {
@@ -347,6 +352,9 @@ impl Node {
                         repaired: stage.repaired,
                     },
                 });
+                if let Some(gaps) = operator.state_gaps(0) {
+                    gaps.is_by_time = is_batch || stage.repaired == Repaired::All;
+                }
             }
             stage.later = beat;
             beat = stage.beat_at(0);

@@ -5,7 +5,7 @@
     reason = "extracted from Python objects"
 )]
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 
 use meshfold_core::key::FullKey;
 use meshfold_core::operator::invalid::{FinalTimes, StagePlace};
@@ -15,8 +15,8 @@ use crate::event_time::act;
 use crate::graph::GraphBase;
 use crate::repairs::{Keys, Times, scope_of, times_of};
 
-/// A full key, the times of its first and last item, their number, and whether it is repairable.
-type HeadRow = (Option<String>, i64, i64, u32, bool);
+/// The fields of `Head`.
+type HeadRow = (Option<String>, i64, i64, i64, u32, bool);
 /// By full key: the times of its first and last item.
 type TailTimes = HashMap<Option<String>, (i64, i64)>;
 /// A stage of a graph.
@@ -38,19 +38,31 @@ pub(crate) fn has_mixed_writers(graph: &GraphBase, stage: StagePlace) -> Option<
     graph.state().engine.has_mixed_writers(stage)
 }
 
-/// Begin the repair of some keys. Returns their heads, a time after the last item of any other, and what is final.
+/// Begin the repair of some keys. Returns the fields of `Listed`, and what is final.
 #[pyfunction]
 pub(crate) fn begin_tail(
     graph: &GraphBase,
     stage: StagePlace,
     keys: Keys,
-) -> PyResult<(Vec<HeadRow>, i64, Times)> {
-    let ((heads, others), complete) = graph.state().engine.begin_tail(stage, &scope_of(&keys)?);
-    let rows = heads.into_iter().map(|it| {
+) -> PyResult<(Vec<HeadRow>, i64, i64, Times)> {
+    let (listed, complete) = graph.state().engine.begin_tail(stage, &scope_of(&keys)?);
+    let rows = listed.heads.into_iter().map(|it| {
         let key = it.key.as_deref().map(Into::into);
-        (key, it.times.0, it.times.1, it.items, it.is_repairable)
+        (
+            key,
+            it.times.0,
+            it.times.1,
+            it.fired,
+            it.items,
+            it.is_repairable,
+        )
     });
-    Ok((rows.collect(), others, times_of(complete)))
+    Ok((
+        rows.collect(),
+        listed.others,
+        listed.others_fired,
+        times_of(complete),
+    ))
 }
 
 /// End that repair.
@@ -59,16 +71,18 @@ pub(crate) fn end_tail(graph: &GraphBase, stage: StagePlace) {
     graph.state().engine.end_tail(stage);
 }
 
-/// In a batch run, have a stage ignore the items after these times.
+/// In a batch run, have a stage ignore the items and the timers after these times.
 #[pyfunction]
-pub(crate) fn cut_running(graph: &GraphBase, stage: StagePlace, cuts: Times) {
-    let (others, keys) = cuts;
-    let keys = keys.into_iter().map(|(key, ns)| (key.map(Into::into), ns));
-    let keys = keys.collect();
-    (graph.state().engine).cut_running(stage, FinalTimes { others, keys });
+pub(crate) fn cut_running(graph: &GraphBase, stage: StagePlace, items: Times, timers: Times) {
+    let [items, timers] = [items, timers].map(|(others, keys)| {
+        let keys = keys.into_iter().map(|(key, ns)| (key.map(Into::into), ns));
+        let keys = keys.collect();
+        FinalTimes { others, keys }
+    });
+    graph.state().engine.cut_running(stage, items, timers);
 }
 
-/// Give the stage of a batch run the items of some keys that the live one has had since `begin_tail`. None if too many.
+/// Give the stage of a batch run the items of some keys that the live one has had since `begin_tail`. None if it cannot.
 #[pyfunction]
 pub(crate) fn feed_tail(
     py: Python<'_>,
@@ -77,21 +91,29 @@ pub(crate) fn feed_tail(
     keys: Vec<Option<String>>,
 ) -> PyResult<Option<TailTimes>> {
     let ((run, stage), (live, live_stage)) = (run, live);
-    let keys: HashSet<_> = full_keys(keys).collect();
+    let keys: BTreeSet<_> = full_keys(keys).collect();
     let times = act(py, &run, |engine| {
         let live = (&mut live.state().engine, live_stage);
-        engine.feed_tail(stage, live, |key| keys.contains(key))
+        engine.feed_tail(stage, live, &keys)
     })?;
+    act(py, &run, |engine| engine.end_timers(stage))?;
     let as_text = |(key, times): (FullKey, _)| (key.as_deref().map(Into::into), times);
     Ok(times.map(|times| times.into_iter().map(as_text).collect()))
 }
 
 /// Replace the states of some keys in the live graph by those of a batch run.
 #[pyfunction]
-pub(crate) fn copy_keys(run: Located<'_>, live: Located<'_>, keys: Vec<Option<String>>) {
+pub(crate) fn copy_keys(
+    py: Python<'_>,
+    run: Located<'_>,
+    live: Located<'_>,
+    keys: Vec<Option<String>>,
+) -> PyResult<()> {
     let ((run, stage), (live, live_stage)) = (run, live);
     let keys: Vec<_> = full_keys(keys).collect();
-    (live.state().engine).copy_keys(live_stage, (&mut run.state().engine, stage), &keys);
+    act(py, &live, |engine| {
+        engine.copy_keys(live_stage, (&mut run.state().engine, stage), &keys);
+    })
 }
 
 /// Tell a stage, and the later ones, that the state of some keys lacks input between two times.

@@ -60,7 +60,9 @@ impl Engine {
                     has_changed |= beat != known;
                     self.routes[at].beat = beat;
                 } else if let Some(node) = self.nodes.get_mut(&(at as u32)) {
-                    node.connect(at as u32, |route| self.routes[route].beat);
+                    node.connect(at as u32, self.out.batch.is_some(), |route| {
+                        self.routes[route].beat
+                    });
                 }
             }
         }

@@ -359,6 +359,7 @@ impl Engine {
         let mut stages = self.nodes.values().flat_map(|node| &node.stages);
         batch.origins = (stages.any(|it| it.traits.tracks_writers)).then(BTreeMap::new);
         self.out.batch = Some(batch);
+        self.leads_topology = self.topology.wrapping_sub(1);
         self.set_storage_time(Some(BATCH_STORED));
     }
 

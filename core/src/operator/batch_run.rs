@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::Out;
-use super::invalid::StagePlace;
+use super::invalid::{FinalTimes, StagePlace};
 use crate::event::{EventId, Tag};
 use crate::key::FullKey;
 use crate::origin::OriginId;
@@ -22,6 +22,8 @@ pub struct BatchRun {
     pub(crate) failures: Vec<(EventId, String)>,
     /// If a stage needs it: the stored origin of the last event of each full key.
     pub(crate) origins: Option<BTreeMap<FullKey, OriginId>>,
+    /// By stage with running state: the times after which no timer fires, because the live stage has not come so far.
+    pub(crate) timer_cuts: BTreeMap<StagePlace, FinalTimes>,
     /// By stage, key and measure: how many values decide its state, and the items with their numbers.
     series: BTreeMap<(StagePlace, FullKey, usize), Series>,
 }
@@ -61,6 +63,18 @@ impl BatchRun {
 }
 
 impl Out {
+    /// See `BatchRun::timer_cuts`.
+    pub(crate) fn timer_cuts(&self, place: StagePlace) -> Option<&FinalTimes> {
+        self.batch.as_ref()?.timer_cuts.get(&place)
+    }
+
+    /// Whether a timer of a key may fire.
+    #[inline]
+    pub(crate) fn may_fire(&self, place: StagePlace, key: &FullKey, due: i64) -> bool {
+        self.timer_cuts(place)
+            .is_none_or(|cuts| due <= cuts.of(key))
+    }
+
     /// In a batch run, record an item that decides how far the `Memory` of a stage reaches.
     #[inline]
     pub(crate) fn observe(&mut self, place: StagePlace, key: &FullKey, time: i64) {

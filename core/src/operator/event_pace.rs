@@ -14,6 +14,7 @@ use self::delay::Delays;
 use super::invalid::FinalTimes;
 use super::keyed::{Key, Keyed, keys_default};
 use super::reach::{Bounds, Memory, Order, Reach};
+use super::running::{Copying, same_kind};
 use super::traits::{Keeps, Traits, Use, Values};
 use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
@@ -275,6 +276,7 @@ impl EventPace {
                 .get(&key)
                 .map(|known| self.last_of(&known.state))
             {
+                Some(last) if !out.may_fire(self.watermarks.signal.place, &key, last) => {}
                 Some(last) if last <= due => self.end(&key, end, now, out),
                 Some(last) => self.watermarks.schedule(&key, last),
                 None => {}
@@ -294,6 +296,7 @@ impl EventPace {
             self.watermarks.record_timer(key, period.last);
         }
         if self.watermarks.signal.has_repairs()
+            && self.kind != Kind::Delay
             && end != End::Early
             && period.first <= out.arrival().saturating_add(SKEW_MAX)
         {
@@ -309,6 +312,7 @@ impl EventPace {
             Rules::Pace(_) => out.release(&item),
             Rules::Delay(delays) => {
                 delays.cancel(key);
+                out.expired.push((key.clone(), period.last));
                 item.time = period.last + 1;
             }
         }
@@ -379,6 +383,20 @@ impl Operator for EventPace {
         Some(self.watermarks.seal(scope, out))
     }
 
+    fn timers_due(&mut self, scope: &Scope, out: &Out) -> Option<FinalTimes> {
+        Some(self.watermarks.timers_due(scope, out))
+    }
+
+    fn decides(&self, item: &Item) -> bool {
+        self.begins_delay(item)
+    }
+
+    fn copy_key(&mut self, from: &dyn Operator, copying: &Copying<'_>) {
+        if let Some(from) = same_kind::<Self>(from) {
+            self.copy_delay(from, copying.key);
+        }
+    }
+
     fn accept_gaps(&mut self, until: i64) {
         self.watermarks.state.accepted_until = until;
         self.shifted.clear();
@@ -434,7 +452,9 @@ impl Operator for EventPace {
         if let Rules::Pace(by_clock) = &mut self.rules {
             by_clock.on_end(now, out);
         }
+        let place = self.watermarks.signal.place;
         let open = self.periods.iter();
+        let open = open.filter(|(key, known)| out.may_fire(place, key, self.last_of(&known.state)));
         let mut keys: Vec<_> = (open.map(|(key, known)| (known.state.last, key.clone()))).collect();
         keys.sort_unstable();
         for (_, key) in keys {

@@ -96,6 +96,7 @@ pub(crate) use scatter::NUMBERED;
 pub use state_gaps::StateGaps;
 pub use trail::Trail;
 use traits::Traits;
+pub(crate) use user_state::due_at;
 
 /// For each key, the last ns of the last window for which an earlier version has published a result.
 pub type Cuts = BTreeMap<crate::key::FullKey, i64>;
@@ -228,6 +229,11 @@ pub trait Operator: Send + std::any::Any {
     /// For `running.rs`: return whether the state after an item is the same whatever it was before.
     fn decides(&self, _item: &Item) -> bool {
         true
+    }
+
+    /// For `running.rs`: return up to which times the watermarks have fired the timers of some keys. None without timers.
+    fn timers_due(&mut self, _scope: &Scope, _out: &Out) -> Option<FinalTimes> {
+        None
     }
 
     /// The operator as one with running state, if it is one.
@@ -427,7 +433,7 @@ pub struct Out {
     pub(crate) batch: Option<Box<batch_run::BatchRun>>,
     /// No repair can read the input that was stored up to this time.
     pub(crate) repair_edge: Option<i64>,
-    /// The keys whose state the last call of a stage with `expire` has deleted, each with the time of its expiry.
+    /// The keys whose state has expired, or whose delay has ended, in the last call of a stage. Each has its last ns.
     pub(crate) expired: Vec<(crate::key::FullKey, i64)>,
 }
 

@@ -4,7 +4,11 @@
 //! recomputes the state of the key in a batch run, feeds that the **tail** of items which have come meanwhile, and copies
 //! the state back. Where no repair can do that, the item is processed as it arrives, and is tainted as out of order.
 //!
+//! **Timers** are a part of such a state. Those of a key fire before its next later item, and an item is also late if a later
+//! one has fired. A batch run fires them only as far as the live stage has come, and leaves the others in the state.
+//!
 //! Invariant: a state that depends on all its items also gets the late ones at once, so it lacks none if the repair fails.
+//! One with timers does not, because they would emit the results of a wrong state.
 
 mod heads;
 
@@ -13,8 +17,8 @@ use std::any::Any;
 use self::heads::{Heads, Place};
 use super::invalid::{FinalTimes, LateSignal, Repaired};
 use super::keyed::Key;
-use super::reach::{Bounds, Memory, Reach};
-use super::traits::{Dating, Traits};
+use super::reach::{Bounds, Memory, Order, Reach};
+use super::traits::{Dating, Keeps, Traits};
 use super::watermark::{Beat, Waiting};
 use super::{
     BuildError, Chunk, FEEDBACK, Item, Lead, Operator, Out, Ran, StageSpec, StateGaps, Table,
@@ -22,10 +26,10 @@ use super::{
 use crate::format_level::FormatLevel;
 use crate::gap::{AT_WATERMARK, Cause, Gap, Scope};
 use crate::origin::WriterId;
-use crate::progress::Progress;
+use crate::progress::{Progress, SKEW_MAX};
 use crate::registry::ORDER_POSSIBLY_OUT_OF_ORDER;
 use crate::value::Value;
-pub use heads::Head;
+pub use heads::{Head, Listed};
 
 /// The most items of a tail.
 const TAIL_MAX: usize = 100_000;
@@ -52,6 +56,8 @@ pub struct Running {
     bounds: Bounds,
     /// False if it evicts keys, which no batch run can repeat.
     has_reach: bool,
+    /// If it is the delay before a state with `expire`: how long it remembers a silent key, ns.
+    idle_max: Option<i64>,
     signal: LateSignal,
     heads: Heads,
     /// During a repair: its keys, and their items since it began.
@@ -59,23 +65,35 @@ pub struct Running {
     tail_at_savepoint: usize,
     /// In a batch run: the times after which the live stage has yet to get the items.
     cuts: Option<FinalTimes>,
+    /// Whether the items of that run are those of the tail, which follow the cuts.
+    is_in_tail: bool,
 }
 
 /// Let the operator of the first of these stages follow event time, if it has running state.
 pub(crate) fn wrap(stage: Box<dyn Operator>, specs: &[StageSpec]) -> Box<dyn Operator> {
     let (own, traits) = (&specs[0], stage.traits());
-    let has_timers = own.with["clock"]["early"] == true;
     let is_plain = traits.dating == Dating::Items && traits.ports.len() == 1;
     let (stages, has_values) = match (own.kind.as_str(), specs.get(2)) {
-        ("distinct" | "hysteresis", _) => (1, true),
+        ("distinct" | "hysteresis" | "hysteresis_delay", _) => (1, true),
         ("rolling", _) if own.with["size"].is_null() => (1, false),
         ("with_key", Some(last)) if last.kind == "carry" => (3, false),
-        ("with_time", Some(_)) if is_plain && !has_timers => (3, false),
+        ("with_time", Some(_)) if is_plain => (3, false),
         _ => return stage,
     };
-    let expire = own.with["expire"].as_i64();
-    let mut bounds = Bounds::near(0, 0);
+    let is_delay = own.kind == "hysteresis_delay";
+    let has_timers = is_delay || own.with["clock"]["early"] == true;
+    // A key with a timer does not expire, so no pause proves that its state has ended.
+    let expire = own.with["expire"].as_i64().filter(|_| !has_timers);
+    // The result of a delay follows its last ns, and a tainted item leaves a gap of twice its length.
+    let later = match traits.keeps {
+        Keeps::Delay { ns } => ns.saturating_mul(2),
+        _ => 0,
+    };
+    let mut bounds = Bounds::near(0, later);
     (bounds.needs_order, bounds.running) = (true, stages);
+    if has_timers {
+        bounds.order = Order::ByKey;
+    }
     bounds.memory = match expire {
         _ if has_values => Memory::Neighbours {
             has_values,
@@ -86,26 +104,58 @@ pub(crate) fn wrap(stage: Box<dyn Operator>, specs: &[StageSpec]) -> Box<dyn Ope
         },
         None => Memory::All,
     };
+    let limits = &specs
+        .get(stages - usize::from(!is_delay))
+        .unwrap_or(own)
+        .with;
     Box::new(Running {
         stage,
         bounds,
-        has_reach: specs[stages - 1].with["keys_max"].is_null(),
+        has_reach: limits["keys_max"].is_null(),
+        idle_max: limits["expire"].as_i64().filter(|_| is_delay),
         signal: LateSignal::default(),
-        heads: Heads::new(
-            expire,
-            !has_values,
-            specs[stages - 1].with["keys_max"].as_u64(),
-        ),
+        heads: Heads::new(expire, !has_values, limits["keys_max"].as_u64()),
         tail: None,
         tail_at_savepoint: 0,
         cuts: None,
+        is_in_tail: false,
     })
 }
 
 impl Running {
-    /// See `Heads::list`.
-    pub(crate) fn heads(&self, scope: &Scope, out: &Out) -> (Vec<Head>, i64) {
-        self.heads.list(scope, out)
+    pub(crate) fn has_timers(&self) -> bool {
+        self.bounds.order == Order::ByKey
+    }
+
+    /// Return how far some keys have come.
+    pub(crate) fn heads(&mut self, scope: &Scope, out: &Out) -> Listed {
+        let mut listed = self.heads.list(scope, out);
+        let Some(due) = self.stage.timers_due(scope, out) else {
+            return listed;
+        };
+        for head in &mut listed.heads {
+            // A batch run would fire its timers up to that date.
+            let is_credible = head.times.1 <= out.storage_time().saturating_add(SKEW_MAX);
+            head.is_repairable &= is_credible;
+            head.fired = head.fired.max(due.of(&head.key));
+            head.times.1 = head.times.1.max(head.fired);
+        }
+        let is_listed = matches!(scope, Scope::Key(_)) && !listed.heads.is_empty();
+        if !is_listed {
+            listed.others_fired = due.others.max(listed.others.saturating_sub(1));
+        }
+        listed
+    }
+
+    /// Return up to which time the timers of a key have fired, or would have.
+    pub(crate) fn fired_of(&mut self, key: &Key, out: &Out) -> i64 {
+        let due = self.stage.timers_due(&Scope::Key(key.clone()), out);
+        (self.heads.closed_of(key)).max(due.map_or(i64::MIN, |due| due.of(key)))
+    }
+
+    /// Return whether an item would precede an item or a timer that its key has had.
+    pub(crate) fn has_passed(&self, item: &Item) -> bool {
+        item.time <= self.heads.closed_of(&item.key)
     }
 
     /// Whether several writers have sent items of one key at about the same time. None before the first item.
@@ -125,8 +175,18 @@ impl Running {
     }
 
     /// In a batch run, ignore the items after these times.
-    pub(crate) fn cut(&mut self, cuts: Option<FinalTimes>) {
-        self.cuts = cuts;
+    pub(crate) fn cut(&mut self, cuts: FinalTimes) {
+        self.cuts = Some(cuts);
+    }
+
+    /// Take them from now on, because they are the tail.
+    pub(crate) fn expect_tail(&mut self) {
+        self.is_in_tail = true;
+    }
+
+    /// Return the time up to which a batch run has had the stored items of a key.
+    pub(crate) fn cut_of(&self, key: &Key) -> i64 {
+        self.cuts.as_ref().map_or(i64::MAX, |cuts| cuts.of(key))
     }
 
     /// Return the time of the last item of a key.
@@ -135,6 +195,9 @@ impl Running {
     }
 
     fn take(&mut self, mut item: Item, out: &mut Out) {
+        if let Some(ns) = self.idle_max {
+            (self.heads).forget_idle(item.time.min(out.storage_time()).saturating_sub(ns));
+        }
         match self.heads.add(&item, out) {
             Place::InOrder => {}
             Place::Late if self.signal.has_repairs() => {
@@ -142,6 +205,10 @@ impl Running {
                 (self.signal).invalidate(Cause::Late, scope, (item.time, item.time), root, out);
                 if self.signal.loses_items() {
                     item.mark(ORDER_POSSIBLY_OUT_OF_ORDER);
+                } else if self.has_timers() {
+                    // The stage only learns of its origin.
+                    item.is_muted = true;
+                    return self.stage.on_item(0, item, out);
                 } else if self.heads.accumulates {
                     item.is_muted = true;
                 } else {
@@ -162,13 +229,21 @@ impl Running {
 
     #[cold]
     fn take_in_batch(&mut self, item: Item, out: &mut Out) {
-        if (self.cuts.as_ref()).is_none_or(|cuts| item.time <= cuts.of(&item.key)) {
+        if self.is_in_tail || item.time <= self.cut_of(&item.key) {
+            #[allow(clippy::cast_precision_loss, reason = "it only tells items apart")]
             let number = if self.stage.decides(&item) {
-                0.0
+                item.time as f64
             } else {
                 f64::NAN
             };
-            out.observe_number(self.signal.place, &item.key, (0, 1), (item.time, number));
+            // The delay that one item begins is over with the next one that decides.
+            let count = 1 + usize::from(self.has_timers());
+            out.observe_number(
+                self.signal.place,
+                &item.key,
+                (0, count),
+                (item.time, number),
+            );
             self.heads.add(&item, out);
             self.pass(item, out);
         }
@@ -183,9 +258,29 @@ impl Running {
         }
     }
 
-    fn forget_expired(&mut self, out: &mut Out) {
+    fn take_feedback(&mut self, item: Item, out: &mut Out) {
+        let is_batch = out.batch.is_some();
+        match item.value {
+            Value::Int(_) => self.heads.add_timer(&item.key, item.time),
+            Value::Bool(false) if !is_batch => self.heads.forget(&item.key, item.time),
+            // Only the live stage knows whether the origins of a key have passed its expiry.
+            _ if is_batch && !self.has_timers() => {}
+            Value::Bool(false) => self.heads.add_timer(&item.key, item.time),
+            _ => self.stage.on_item(FEEDBACK, item, out),
+        }
+    }
+
+    /// Call the stage, and record the states and the delays that it has ended.
+    fn call(&mut self, out: &mut Out, action: impl FnOnce(&mut Self, &mut Out)) {
+        out.expired.clear();
+        action(self, out);
+        let is_durable = out.is_durable();
         for (key, until) in out.expired.drain(..) {
-            self.heads.forget(&key, until);
+            if !self.has_timers() {
+                self.heads.forget(&key, until);
+            } else if is_durable {
+                self.heads.add_timer(&key, until);
+            }
         }
     }
 }
@@ -211,18 +306,12 @@ impl Operator for Running {
     }
 
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
-        out.expired.clear();
-        match port {
-            0 if out.batch.is_some() => self.take_in_batch(item, out),
-            0 if out.is_durable() && !out.is_live => self.take(item, out),
-            // Only the live stage knows whether the origins of a key have passed its expiry.
-            FEEDBACK if out.batch.is_some() => {}
-            FEEDBACK if matches!(item.value, Value::Bool(false)) => {
-                self.heads.forget(&item.key, item.time);
-            }
-            _ => self.stage.on_item(port, item, out),
-        }
-        self.forget_expired(out);
+        self.call(out, |own, out| match port {
+            0 if out.batch.is_some() => own.take_in_batch(item, out),
+            0 if out.is_durable() && !out.is_live => own.take(item, out),
+            FEEDBACK => own.take_feedback(item, out),
+            _ => own.stage.on_item(port, item, out),
+        });
     }
 
     fn on_chunk(&mut self, port: usize, chunk: Chunk, out: &mut Out) -> Ran {
@@ -241,9 +330,7 @@ impl Operator for Running {
     }
 
     fn on_progress(&mut self, port: usize, progress: Progress, out: &mut Out) {
-        out.expired.clear();
-        self.stage.on_progress(port, progress, out);
-        self.forget_expired(out);
+        self.call(out, |own, out| own.stage.on_progress(port, progress, out));
     }
 
     fn on_gap(&mut self, writer: WriterId, gap: &Gap, out: &mut Out) {
@@ -284,8 +371,20 @@ impl Operator for Running {
         self.stage.accept_gaps(until);
     }
 
+    fn deadline(&self) -> Option<i64> {
+        self.stage.deadline()
+    }
+
+    fn on_time(&mut self, now: i64, out: &mut Out) {
+        self.call(out, |own, out| own.stage.on_time(now, out));
+    }
+
     fn on_end(&mut self, now: i64, out: &mut Out) {
-        self.stage.on_end(now, out);
+        self.call(out, |own, out| own.stage.on_end(now, out));
+    }
+
+    fn resume(&mut self, now: i64) {
+        self.stage.resume(now);
     }
 
     fn shed(&mut self, out: &mut Out) -> bool {

@@ -4,9 +4,9 @@
 //! depends on them.
 
 use super::gaps::{Gaps, Source};
-use super::keyed::Keyed;
+use super::keyed::{Key, Keyed};
 use super::{Record, Table};
-use crate::gap::{AT_NEXT_EVENT, Cause, Gap};
+use crate::gap::{AT_NEXT_EVENT, Cause, Gap, Scope};
 use crate::origin::{DERIVED, ORDERED, SHARED, WriterId};
 use crate::registry::STATE_PARTIAL;
 
@@ -23,6 +23,8 @@ pub struct StateGaps {
     pub(super) expire: i64,
     /// Whether the present item continues such a state. That may have begun before a late event, however long ago.
     pub(super) continues: Option<bool>,
+    /// Whether the state follows event time, so that no gap concerns an earlier item.
+    pub(crate) is_by_time: bool,
 }
 
 impl Default for StateGaps {
@@ -32,6 +34,7 @@ impl Default for StateGaps {
             tainted: Keyed::new(KEYS_MAX),
             expire: i64::MAX,
             continues: None,
+            is_by_time: false,
         }
     }
 }
@@ -70,7 +73,7 @@ impl StateGaps {
             writers: &writers,
             is_shared: item.origin.has(SHARED),
         };
-        let last = if source.is_shared {
+        let last = if source.is_shared && !self.is_by_time {
             i64::MAX
         } else {
             item.time
@@ -125,6 +128,28 @@ impl StateGaps {
         let known = self.tainted.get(source.key).map_or(0, |entry| entry.state);
         let found = self.gaps.find(source);
         found.filter(move |(number, gap)| *number > known && gap.overlaps(first, last))
+    }
+
+    /// Return the gaps of a key up to a time that stand for tainted items, and that a batch run has not found again.
+    pub(crate) fn void_omissions(&self, run: &Self, key: &Key, until: i64) -> Vec<(WriterId, Gap)> {
+        let source = Source {
+            key,
+            writers: &[],
+            is_shared: false,
+        };
+        let is_found =
+            |gap: &Gap| (run.gaps.find(source)).any(|(_, it)| it.overlaps(gap.since, gap.until));
+        let is_void = |gap: &Gap| {
+            gap.cause == Cause::Tainted
+                && matches!(&gap.scope, Scope::Key(own) if own == key)
+                && gap.since <= until
+                && !is_found(gap)
+        };
+        if !self.gaps.find(source).any(|(_, gap)| is_void(gap)) {
+            return Vec::new();
+        }
+        let void = self.gaps.of(..).filter(|(_, gap)| is_void(gap));
+        void.map(|(writer, gap)| (writer, gap.clone())).collect()
     }
 
     /// Stop tainting keys for the gaps that end at or before a time.

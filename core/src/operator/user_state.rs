@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use super::gaps::Source;
+use super::invalid::FinalTimes;
 use super::keyed::{Key, Keyed, keys_default};
 use super::reach::Reach;
 use super::running::{Copying, same_kind};
@@ -23,9 +24,9 @@ use super::{
     Table, config, load, save,
 };
 use crate::format_level::FormatLevel;
-use crate::gap::Cause;
+use crate::gap::{Cause, Scope};
 use crate::origin::{BOUNDED, EXPLICIT, ORDERED, Origin, SHARED};
-use crate::progress::Progress;
+use crate::progress::{Progress, SKEW_MAX};
 use crate::registry::{DropReason, STATE_EARLY, STATE_PARTIAL};
 use crate::value::Value;
 
@@ -128,6 +129,8 @@ struct WithTime {
     watermarks: Watermarks,
     /// Whether an item will return on the port `RESUME`.
     will_resume: bool,
+    /// Whether the input of a batch run has ended, and the timers up to its cuts have yet to fire.
+    is_ending: bool,
     gaps: StateGaps,
 }
 
@@ -146,6 +149,7 @@ pub(super) fn with_time(with: &Config) -> Result<Box<dyn Operator>, BuildError> 
         watermarks,
         gaps,
         will_resume: false,
+        is_ending: false,
     }))
 }
 
@@ -157,6 +161,13 @@ fn blank(key: Key, value: Value, now: i64) -> Item {
         ingest: now,
         ..Record::default()
     })
+}
+
+/// Return the feedback which says that a key is due at a time.
+pub(crate) fn due_at(key: Key, time: i64, now: i64) -> Item {
+    let mut due = blank(key, Value::None, now);
+    due.time = time;
+    due
 }
 
 fn time_value(time: i64) -> Value {
@@ -179,6 +190,10 @@ impl WithTime {
         let Some(arrival) = self.watermarks.arrive(0, &item.key, &item, time, out) else {
             return out.drop(DropReason::Ahead, &item);
         };
+        if item.is_muted && self.watermarks.clock.fires_early {
+            self.watermarks.advance(&arrival, out);
+            return self.proceed(None, out);
+        }
         if self.watermarks.has_clock_offset(&arrival) {
             // Its time advances no watermark, but the timers of its own key still come before it.
             item.origin.flags |= ORDERED;
@@ -195,18 +210,21 @@ impl WithTime {
     /// Pass the next key that is due to the callback. If there is none, pass the item that waits, and the progress.
     fn proceed(&mut self, waiting: Option<Item>, out: &mut Out) {
         self.watermarks.extend_gaps(out);
-        let passed = self.watermarks.take_due();
+        let passed = self.watermarks.take_due().or_else(|| self.take_last());
         if let Some((key, due)) = &passed
             && self.watermarks.clock.fires_early
             && out.is_durable()
         {
             self.watermarks.record_timer(key, *due);
         }
-        let passed = passed.or_else(|| self.take_due_before(waiting.as_ref()?));
+        let passed = passed.or_else(|| self.take_due_before(waiting.as_ref()?, out));
         let is_early = passed.is_none();
         let Some((key, due)) = passed.or_else(|| self.watermarks.take_early(out)) else {
             if let Some(item) = waiting {
                 self.call_with(item, out);
+            }
+            if std::mem::take(&mut self.is_ending) {
+                return self.watermarks.reset();
             }
             return self.watermarks.pass_on(out);
         };
@@ -239,6 +257,23 @@ impl WithTime {
         self.will_resume = true;
     }
 
+    /// See `is_ending`.
+    fn take_last(&mut self) -> Option<(Key, i64)> {
+        let key = self.is_ending.then(|| self.watermarks.overdue(NOTHING))??;
+        let due = self.watermarks.due_of(&key)?;
+        self.watermarks.unschedule(&key);
+        Some((key, due))
+    }
+
+    /// Whether the earlier timers of an item's key fire before it. With repairs, any earlier item would be late anyway.
+    fn follows_timers(&self, item: &Item, out: &Out) -> bool {
+        let is_repaired = self.watermarks.signal.has_repairs() || out.batch.is_some();
+        self.watermarks.is_ordered(&item.key, &item.origin)
+            || (is_repaired
+                && self.watermarks.clock.fires_early
+                && item.time <= out.arrival().saturating_add(SKEW_MAX))
+    }
+
     /// Taint an item if any writer of its key has a gap that the state has not been tainted for.
     #[inline]
     fn check_gaps(&mut self, item: &mut Item) {
@@ -269,7 +304,7 @@ impl WithTime {
     }
 
     /// Return the key of an item that may be tainted, if it is due before that item. Its timers have taints of their own.
-    fn take_due_before(&mut self, item: &Item) -> Option<(Key, i64)> {
+    fn take_due_before(&mut self, item: &Item, out: &Out) -> Option<(Key, i64)> {
         if self.gaps.gaps.is_empty() && item.taints & (STATE_EARLY | STATE_PARTIAL) == 0 {
             return None;
         }
@@ -278,12 +313,10 @@ impl WithTime {
             .watermarks
             .due_of(&item.key)
             .filter(|due| *due <= until)?;
-        self.watermarks
-            .is_ordered(&item.key, &item.origin)
-            .then(|| {
-                self.watermarks.unschedule(&item.key);
-                (item.key.clone(), due)
-            })
+        self.follows_timers(item, out).then(|| {
+            self.watermarks.unschedule(&item.key);
+            (item.key.clone(), due)
+        })
     }
 
     /// Have the callback delete the state of a key. The results of its timers are missing.
@@ -307,7 +340,7 @@ impl WithTime {
         // The timers of the key depend on the gaps after this item.
         self.watermarks.finalize(&key, time.min(out.arrival()));
         // Without this, it would depend on the time of a progress report whether a timer comes before the value.
-        let until = if is_ordered {
+        let until = if self.follows_timers(&item, out) {
             time.saturating_sub(behind)
         } else {
             UNKNOWN
@@ -375,7 +408,8 @@ impl Operator for WithTime {
             FEEDBACK if matches!(item.value, Value::Bool(true)) => {
                 self.evict(item.key.clone(), item.ingest, out);
             }
-            FEEDBACK if matches!(item.value, Value::Bool(false)) => {}
+            FEEDBACK if !matches!(item.value, Value::None) => {}
+            FEEDBACK if !out.may_fire(self.watermarks.signal.place, &item.key, item.time) => {}
             FEEDBACK => {
                 self.watermarks.schedule(&item.key, item.time);
                 if !self.will_resume {
@@ -395,13 +429,23 @@ impl Operator for WithTime {
     }
 
     fn copy_key(&mut self, _from: &dyn Operator, copying: &Copying<'_>) {
-        if self.gaps.expire < i64::MAX && copying.last > i64::MIN {
-            let due = copying.last.saturating_add(self.gaps.expire);
-            self.watermarks.schedule(copying.key, due);
+        // The callback then says when its next timer is due.
+        let has_timers = self.watermarks.clock.fires_early;
+        let wait = if has_timers { 0 } else { self.gaps.expire };
+        if wait < i64::MAX && copying.last > i64::MIN {
+            (self.watermarks).schedule(copying.key, copying.last.saturating_add(wait));
         }
     }
 
+    fn timers_due(&mut self, scope: &Scope, out: &Out) -> Option<FinalTimes> {
+        (self.watermarks.clock.fires_early).then(|| self.watermarks.timers_due(scope, out))
+    }
+
     fn on_end(&mut self, now: i64, out: &mut Out) {
+        if out.timer_cuts(self.watermarks.signal.place).is_some() {
+            self.is_ending = true;
+            return self.proceed(None, out);
+        }
         self.watermarks.reset();
         let (none, end) = (|| Value::None, || Value::Int(NOTHING));
         let arguments = [none(), none(), none(), end(), end(), end()];
@@ -470,6 +514,8 @@ impl Kind {
     const TIMER_FAILED: i64 = 4;
     /// The key is due at the time, which is earlier than `with_time` knows.
     const DUE: i64 = 5;
+    /// A timer with the time has fired.
+    const FIRED: i64 = 6;
 }
 
 #[derive(Deserialize)]
@@ -479,7 +525,8 @@ struct Limit {
     keys_max: usize,
 }
 
-/// Its feedback has a key with the time at which it is due, with the value true if it was evicted, or false if its state has ended.
+/// Its feedback has a key, a time and a value. None: it is due. True: it was evicted. False: its state has ended. A number: a
+/// timer has fired.
 struct KeyResults {
     /// The latest item of each key that has a state, without its value, and with the taints of all its items.
     latest: Keyed<Option<Item>>,
@@ -527,17 +574,21 @@ impl KeyResults {
                 }
                 out.emit(result.with(value.clone()));
             }
-            (Kind::DUE, _) => {
-                let mut due = blank(key, Value::None, item.ingest);
-                due.time = *time;
-                out.side(FEEDBACK, due);
+            (Kind::DUE, _) => out.side(FEEDBACK, due_at(key, *time, item.ingest)),
+            (Kind::FIRED, _) if !out.is_durable() => {}
+            (Kind::FIRED, _) => {
+                out.side(
+                    FEEDBACK,
+                    due_at(key, *time, item.ingest).with(Value::Int(0)),
+                );
             }
             (Kind::FORGOTTEN, _) => {
                 self.latest.remove(&key);
                 if is_last && out.is_durable() {
-                    let mut ended = blank(key, Value::Bool(false), item.ingest);
-                    ended.time = *time;
-                    out.side(FEEDBACK, ended);
+                    out.side(
+                        FEEDBACK,
+                        due_at(key, *time, item.ingest).with(Value::Bool(false)),
+                    );
                 }
             }
             (Kind::FAILED, Value::Str(why)) => out.fail(&**why),

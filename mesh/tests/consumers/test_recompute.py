@@ -167,6 +167,35 @@ KINDS = {
 }
 
 
+def count_and_remind(state, value):
+    """The timers repeat, until the count of a key has run down."""
+    state.value += 1
+    if not state.timers:
+        state.set_timer(state.time + 7 * SECOND)
+    yield value
+
+
+def remind(state):
+    yield state.value
+    state.value -= 1
+    if state.value > 0:
+        state.set_timer(state.time + 7 * SECOND)
+
+
+#: A repair of these also has to restore the live state.
+RUNNING_KINDS = {
+    "scan": piped(lambda p: p.scan(SUM)),
+    "expiring scan": piped(lambda p: p.scan(lambda total, n: total + n, 0.0, expire="9s")),
+    "distinct": piped(lambda p: p.map(mf.value % 2).distinct()),
+    "hysteresis": piped(lambda p: p.map(mf.value % 6).hysteresis(1, 4).map(float)),
+    "delays": piped(lambda p: p.map(mf.value % 6).hysteresis(2, 3, high_for="9s", low_for="4s").map(float)),
+    "timers": piped(lambda p: p.process(count_and_remind, 0.0, on_timer=remind)),
+    "timers in windows": piped(
+        lambda p: p.process(count_and_remind, 0.0, on_timer=remind).tumbling_window("20s", aggregate=SUM)
+    ),
+}
+
+
 def rows(events):
     return Counter((key_text(event), event.time, round(event.value, 6)) for event in events)
 
@@ -296,10 +325,10 @@ EVERYTHING = Range(ALL_KEYS, T0 - 100 * SECOND, T0 + 4000 * SECOND)
 
 
 @pytest.mark.seeds(range(2))
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", KINDS | RUNNING_KINDS)
 def test_recomputing_any_range_of_an_undisturbed_run_gives_its_results(start, kind, seed):
     dice = Random(seed)
-    run = start(KINDS[kind])
+    run = start((KINDS | RUNNING_KINDS)[kind])
     assert run.reach.outcome == "recomputed"
     begin(run)
     for device, key in product("ab", ("x", "y", "end")) if kind == "waiting lookup" else ():

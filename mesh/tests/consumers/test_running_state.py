@@ -189,10 +189,10 @@ async def test_a_key_with_one_writer_does_not_wait(simulated_mesh: SimulatedMesh
 class Alarm:
     """An alarm, and a handler that pages."""
 
-    async def start(self, mesh: SimulatedMesh) -> Alarm:
+    async def start(self, mesh: SimulatedMesh, **delays) -> Alarm:
         self.mesh = mesh
         self.start_ns = time.time_ns() - 3600 * SECOND
-        app = app_of(lambda node: node.pipe(HEAT).hysteresis(80, 90).into(ALARM, name="alarm"))
+        app = app_of(lambda node: node.pipe(HEAT).hysteresis(80, 90, **delays).into(ALARM, name="alarm"))
         self.depot, self.truck = await mesh.start(("depot", app), "truck")
         self.pages = []
         self.depot.on(ALARM, name="pager")(self.pages.append)
@@ -235,6 +235,83 @@ async def test_an_alarm_does_not_stick(simulated_mesh: SimulatedMesh) -> None:
 
     await alarm.send((300, 85.0), (400, 70.0))
     assert (await alarm.state())[1:] == ([False, True, False, True, False], False)
+
+
+async def test_the_delay_of_an_alarm_follows_event_time(simulated_mesh: SimulatedMesh) -> None:
+    alarm = await Alarm().start(simulated_mesh, high_for="600s")
+    await alarm.send((0, 70.0), (1000, 95.0), (1700, 95.0))
+    assert await alarm.state() == ([(0, False), (1600, True)], [False, True], True)
+
+    # A dip cancels that delay. The next one has begun, and is still running.
+    await alarm.send((1300, 70.0))
+    assert await alarm.state() == ([(0, False)], [False, True, False], False)
+
+    await alarm.send((2400, 95.0))
+    assert await alarm.state() == ([(0, False), (2300, True)], [False, True, False, True], True)
+
+    await alarm.send((100, 95.0), (800, 70.0))
+    transitions = [(0, False), (700, True), (800, False), (2300, True)]
+    assert await alarm.state() == (transitions, [False, True, False, True], True)
+
+
+def _drive(state: KeyState[int], litres: int) -> None:
+    state.value += litres
+    state.cancel_timer()
+    state.set_timer(state.time + 25 * SECOND)
+
+
+def _end_tour(state: KeyState[int]):
+    yield state.value
+    state.clear()
+
+
+def tours(readings: dict[int, int]) -> list[tuple[int, int]]:
+    ended: list[tuple[int, int]] = []
+    for at in sorted(readings):
+        total = ended.pop()[1] if ended and at <= ended[-1][0] else 0
+        ended.append((at + 25 * SECOND, total + readings[at]))
+    return ended
+
+
+@pytest.mark.seeds([1, 2], new=20)
+async def test_the_timers_of_a_shared_key_follow_event_time(simulated_mesh: SimulatedMesh, seed: int) -> None:
+    dice = Random(seed)
+    app = fleet_total(lambda pipe: pipe.process(_drive, 0, on_timer=_end_tour), failover=bool(seed % 2))
+    _, *trucks = await simulated_mesh.start(("depot", app), "truck-1", "truck-2")
+    readings = {}
+    for number in range(24):
+        if number == 6:
+            outage = simulated_mesh.disconnect("truck-2")
+        if number == 15:
+            outage.end()
+        if number == 17:
+            simulated_mesh.kill("depot")
+            await simulated_mesh.restart("depot")
+        truck = dice.choice(trucks)
+        event = await truck.publish(FUEL.of(truck.name), dice.randint(1, 9))
+        readings[event.time] = event.value
+        await simulated_mesh.advance(dice.choice((0.2, 3, 14, 30)))
+    await simulated_mesh.advance(120)
+
+    assert await rows(trucks[0], USED) == tours(readings)
+    assert not (await trucks[0].history(USED)).gaps
+
+
+async def test_timers_of_online_devices_need_no_corrections(simulated_mesh: SimulatedMesh) -> None:
+    app = fleet_total(lambda pipe: pipe.process(_drive, 0, on_timer=_end_tour))
+    depot, *trucks = await simulated_mesh.start(("depot", app), "truck-1", "truck-2")
+    seen = []
+    depot.on(USED, name="display")(seen.append)
+    await simulated_mesh.advance(5)
+    readings = {}
+    for number, pause_s in enumerate((1, 1, 26, 24, 26, 26, 1, 120)):
+        truck = trucks[number % 2]
+        event = await truck.publish(FUEL.of(truck.name), 2**number)
+        readings[event.time] = event.value
+        await simulated_mesh.advance(pause_s)
+
+    assert seen == [total for _, total in tours(readings)] == [7, 24, 32, 192]
+    assert len(await depot.history(USED, replaced=True)) == len(seen)
 
 
 async def test_an_alarm_goes_on_after_a_wrong_date(simulated_mesh: SimulatedMesh) -> None:

@@ -24,6 +24,7 @@ def main() -> int:
         "--edits", action="store_true", help="edit the program, replace its nodes, and load history"
     )
     parser.add_argument("--alarms", action="store_true", help="also draw hysteresis with delays")
+    parser.add_argument("--shared", action="store_true", help="draw running state behind key_by")
     parser.add_argument(
         "--billing", action="store_true", help="also draw customers, totals so far and shifts"
     )

@@ -23,7 +23,7 @@ from testing.tests.differential.losses import (
 )
 from testing.tests.differential.oracle import Row, Stage, results
 from testing.tests.differential.outputs import BILLS_COPY, REPLAY, Output
-from testing.tests.differential.pipelines import RUNNING, TIME_WINDOWS, TIMERS
+from testing.tests.differential.pipelines import RUNNING, SORTED, TIME_WINDOWS, TIMERS, has_mixed_order
 from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Fault, Plan, Reading
 
 _EVERYWHERE: Final = Span(None, -inf, inf)
@@ -154,9 +154,23 @@ def _overtaken(plan: Plan) -> Iterator[Span]:
             newest_s = max(newest_s, own.event_s)
 
 
+def _interleaved(plan: Plan) -> Iterator[Span]:
+    """Yield the readings that may be stored after a later one of another device."""
+    readings = [own for device in plan.clocks for own in plan.readings(device)]
+    for own in readings:
+        begin_s, end_s = plan.outage(own.device)
+        stored_s = (end_s if begin_s - plan.slack_s <= own.at_s < end_s else own.at_s) + plan.slack_s
+        if any(
+            it.device != own.device and it.at_s <= stored_s and it.event_s > own.event_s for it in readings
+        ):
+            yield Span(own.device, own.event_s, own.event_s)
+
+
 def _in_order_of_arrival(output: Output) -> list[Span]:
     if all(stage.by_time for stage in output.stages if stage.kind in RUNNING):
         return []
+    if has_mixed_order(output.stages):
+        return [_EVERYWHERE]
     redriven = _behind_gaps(output) if output.plan.is_redriven else []
     return [*affected(output.plan, output.stages, _overtaken(output.plan)), *_late(output), *redriven]
 
@@ -168,7 +182,13 @@ def _with_wrong_clock(output: Output) -> list[Span]:
     # A window that is given up has its result before those of earlier dates.
     is_shed = plan.loss == "shed" and "wrong date" in plan.clocks.values()
     spans += gaps(plan) if plan.loss == "step clock" or is_shed else ()
-    return affected(plan, output.stages, spans) if output.has(*RUNNING) else []
+    if is_shared(plan, output.stages) and not {"wrong date", "ahead"}.isdisjoint(plan.clocks.values()):
+        spans += _interleaved(plan)
+    kinds = [stage.kind for stage in output.stages]
+    if spans and any(own in RUNNING and "key_by" in kinds[place:] for place, own in enumerate(kinds)):
+        # A repair of the keys behind that needs the states of all keys before it.
+        return [_EVERYWHERE]
+    return affected(plan, output.stages, spans) if output.has(*RUNNING, *SORTED) else []
 
 
 def _late(output: Output) -> list[Span]:
@@ -179,6 +199,8 @@ def _late(output: Output) -> list[Span]:
     spans = [Span(own.device, own.event_s, inf if own.side == 2 else own.event_s) for own in plan.late]
     if any(stage.by_time for stage in output.stages):
         spans += _overtaken(plan)
+        spans += _interleaved(plan) if is_shared(plan, output.stages) else ()
+        spans += _refilled(plan) if output.name == REPLAY else ()
     if not is_replayed or _follows_store(output.stages):
         spans += _unannounced(plan, output.stages)
         spans += _refilled(plan) if output.name == REPLAY else ()
@@ -209,7 +231,7 @@ def _late_and_lost(output: Output) -> list[Span]:
     return [
         Span(gap.device or own.device, max(gap.since_s, own.since_s), min(gap.until_s, own.until_s))
         for gap in (planned_gaps(output) if is_lost else ())
-        for own in _late(output)
+        for own in (*_late(output), *_early(output))
         if None in (gap.device, own.device) or gap.device == own.device
     ]
 
@@ -219,15 +241,9 @@ def _in_gap_of_other(output: Output) -> list[Span]:
     plan = output.plan
     before = [stage for consumer in plan.consumers[: len(output.chain) - 1] for stage in consumer.stages]
     has_devices = plan.layout == "fleet" and all(stage.by != "device" for stage in before)
-    is_unnamed = before and not has_devices and output.is_repaired
+    is_regrouped = any(stage.by == "device" for stage in output.stages) and bool(_late(output))
+    is_unnamed = ((before and not has_devices) or is_regrouped) and output.is_repaired
     return [gap._replace(device=None) for gap in planned_gaps(output)] if is_unnamed else []
-
-
-def _unpaced(output: Output) -> list[Span]:
-    timed = [stage for stage in output.stages if stage.kind not in STATELESS]
-    if _follows_store(timed) and any(stage.kind in TIMERS for stage in timed[1:]):
-        return affected(output.plan, output.stages, _unannounced(output.plan, output.stages))
-    return []
 
 
 def _lost_unannounced(output: Output) -> list[Span]:
@@ -349,7 +365,7 @@ ALLOWANCES: Final = (
     ),
     Allowance(
         "limit",
-        "a repair cannot tell which keys a writer of an earlier pipeline has, so its gap taints all of them",
+        "a repair cannot tell which keys a writer has behind a route or `key_by`, so its gap taints all",
         (Flaw.TAINTED,),
         _in_gap_of_other,
     ),
@@ -371,13 +387,6 @@ ALLOWANCES: Final = (
         "a key that waits only for its writers does not know of a meter that has never written it",
         (Flaw.NO_GAP, Flaw.NO_TAINT, Flaw.NOT_EARLY),
         _lost_unwritten,
-    ),
-    Allowance(
-        "bug",
-        "`process` fires the timers of an unknown origin at once, so a later timer does not combine their "
-        "results",
-        _UNMARKED,
-        _unpaced,
     ),
     Allowance(
         "limit", "without a maximum age, a timer fires by the clock of its writer", (Flaw.EARLY,), _early

@@ -16,10 +16,11 @@ from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.outcome import Outcome
 from testing.tests.differential.outputs import REPLAY, Output, consumer_name
 from testing.tests.differential.plan import Correction, Plan, Reading, draw_plan
+from testing.tests.differential.shared_plan import suits_sharing, without_ties
 from testing.tests.differential.versions import all_differences
 
 COMMAND: Final = "python -m testing.tests.differential"
-type Option = Literal["mesh", "rewinds", "edits", "alarms", "billing", "link"]
+type Option = Literal["mesh", "rewinds", "edits", "alarms", "shared", "billing", "link"]
 
 
 class Verdict(NamedTuple):
@@ -36,18 +37,22 @@ def plan_of(seed: int, options: Collection[Option] = ()) -> Plan:
             seed,
             in_mesh="mesh" in options,
             with_rewinds="rewinds" in options or "edits" in options,
-            with_alarms="alarms" in options,
+            focus="shared" if "shared" in options else "alarms" if "alarms" in options else "",
             attempt=attempt,
         )
         for attempt in count()
     )
     if "billing" in options:
         plans = (with_billing(plan) for plan in plans if suits_billing(plan))
+    if "shared" in options:
+        plans = map(without_ties, filter(suits_sharing, plans))
     plan = next(filter(_has_rows, plans))
     if "edits" in options:
         plan = with_edits(plan)
     elif "rewinds" not in options:
         plan = next(filter(_has_rows, (with_late_input(plan), plan)))
+    if "shared" in options:
+        plan = without_ties(plan)
     if "billing" in options and "link" not in options:
         plan = next(filter(_has_rows, (with_erasure(plan), plan)))
     return with_link(plan) if "link" in options else plan

@@ -83,7 +83,9 @@ def _by_producer(entries: Iterable[tuple[int, Entry]], rewinds: Rewinds) -> list
     last_ns: dict[tuple[bytes, str | None], int] = {}
     for stored_ns, entry in entries:
         writer = entry.producer, entry.device
-        if times_ns := [event.time for event in entry.events if event.time <= stored_ns]:
+        if times_ns := [
+            event.time for event in entry.events if event.time <= stored_ns and not event.replaces
+        ]:
             last_ns[writer] = times_ns[-1]
         report = entry.valid_report(rewinds, stored_ns)
         for gap in report_gaps(report) if report else ():

@@ -324,6 +324,8 @@ class Task:
         gaps = {(tag, producer, gap.id): gap for tag, producer, gap in take_gaps(self._graph)}
         if any(gap.cause == "late" for gap in gaps.values()):
             self._outcome.late.add(self.name)
+        if any(gap.is_filled and is_unstored(gap.cause, gap.since_ns) for gap in gaps.values()):
+            self._repairs.lift_doubts()
         return gaps
 
     def redrive(self) -> None:
@@ -339,6 +341,9 @@ class Task:
             self._push(entry, event_gap(event, cause, is_filled), event.producer)
 
     def shed(self) -> None:
+        """A task does that only after it has read an entry."""
+        if self._offset:
+            set_storage_time(self._graph, self._store.entries[self._offset - 1][0])
         shed_state(self._graph)
 
     def replay(self, dice: Random, end: int | None = None) -> None:

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from random import Random
 from typing import Final
 
@@ -14,17 +13,17 @@ TIME_WINDOWS: Final = ("tumbling", "hopping", "calendar")
 #: The stages that depend on neither the order of their input nor its origins, and that sort it by time.
 _SORTING: Final = (*TIME_WINDOWS, "session", "buckets")
 #: The stages that sort their input by time, and then depend on the order of equal times.
-_SORTED: Final = ("sorted_scan", "sorted_tours")
+SORTED: Final = ("sorted_scan", "sorted_tours")
 #: The stages that depend on the order of their input, and those that also need its times to be ascending.
 BY_ORDER: Final = ("scan", "count_window", "distinct", "hysteresis", "take")
 _BY_TIME: Final = ("expiring_scan", "tours", "debounce", "throttle", "sample", "coalesce_latest")
-KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *_SORTED, *BY_ORDER, *_BY_TIME)
+KINDS: Final = ("map", "filter", "key_by", "join", "lookup", *_SORTING, *SORTED, *BY_ORDER, *_BY_TIME)
 #: `hysteresis` with delays. It is drawn only on request, so that the other seeds keep their pipelines.
 ALARM: Final = "alarm"
 #: The stages whose state a repair restores, unless they sort their input themselves.
-RUNNING: Final = ("scan", "expiring_scan", "distinct", "hysteresis")
+RUNNING: Final = ("scan", "expiring_scan", "distinct", "hysteresis", "tours", "buckets", ALARM)
 #: Those whose results are tainted instead of repaired.
-_UNBOUNDED: Final = ("count_window", "take", "sorted_tours", "tours", "buckets", ALARM)
+_UNBOUNDED: Final = ("count_window", "take")
 #: The stages that can fire early.
 TIMERS: Final = (
     *("session", "buckets", "tours", "sorted_tours", "debounce", "sample", "coalesce_latest"),
@@ -64,7 +63,7 @@ class Stream:
         return (
             self.can_join
             if kind in ("join", "lookup")
-            else self.has_order or kind not in (*BY_ORDER, *_SORTED)
+            else self.has_order or kind not in (*BY_ORDER, *SORTED)
         )
 
     def after(self, stage: Stage) -> Stream:
@@ -75,7 +74,7 @@ class Stream:
             )
         if stage.kind == "join":
             return replace(self, has_order=False, disorder_s=0, can_join=False)
-        if stage.kind in (*_SORTING, *_SORTED):
+        if stage.kind in (*_SORTING, *SORTED):
             return replace(
                 self,
                 has_order=True,
@@ -95,6 +94,14 @@ def draw_stages(dice: Random, stream: Stream, kinds: tuple[str, ...]) -> list[St
         stages.append(_draw_stage(dice, kind, stream))
         stream = stream.after(stages[-1])
     return stages
+
+
+def draw_shared(dice: Random, stream: Stream, kinds: tuple[str, ...]) -> list[Stage]:
+    """Draw `key_by`, a stage with running state behind it, and perhaps a further stage."""
+    stages = [_draw_stage(dice, "key_by", stream)]
+    stream = replace(stream.after(stages[0]), has_order=True)
+    stages.append(_draw_stage(dice, dice.choice((*RUNNING, *SORTED)), stream))
+    return stages + draw_stages(dice, stream.after(stages[1]), kinds)[: dice.randint(0, 1)]
 
 
 def _draw_stage(dice: Random, kind: str, stream: Stream) -> Stage:
@@ -120,7 +127,7 @@ def _draw_stage(dice: Random, kind: str, stream: Stream) -> Stage:
         stage = replace(stage, expire_s=3)
     if kind == "join":
         stage = replace(stage, is_outer=dice.random() < 0.5)
-    if kind in _SORTED:
+    if kind in SORTED:
         stage = replace(stage, out_of_orderness_s=4)
     if kind == "calendar":
         stage = replace(stage, zone=dice.choice(_ZONES))
@@ -148,11 +155,20 @@ def _draw_memory(dice: Random, stage: Stage, stream: Stream) -> Stage:
 
 
 def is_repaired(stages: Sequence[Stage]) -> bool:
-    """Return whether no stage has unbounded state, or needs the order of what a waiting lookup releases."""
-    kinds = [stage.kind for stage in stages if stage.kind not in ("map", "filter", "key_by")]
-    return not any(kind in _UNBOUNDED for kind in kinds) and not any(
-        first == "lookup" and second in (*_BY_TIME, *RUNNING) for first, second in pairwise(kinds)
-    )
+    """Return whether no stage has unbounded state, or needs an order that an earlier one has mixed."""
+    return not (any(stage.kind in _UNBOUNDED for stage in stages) or has_mixed_order(stages))
+
+
+def has_mixed_order(stages: Sequence[Stage]) -> bool:
+    """Return whether a stage depends on the order of a key's times, which an earlier one mixes."""
+    is_held = is_mixed = False
+    for stage in stages:
+        if is_mixed and stage.kind in (*_BY_TIME, *RUNNING) and not stage.out_of_orderness_s:
+            return True
+        if stage.kind in (*_SORTING, *SORTED, *TIMERS):
+            is_held, is_mixed = True, False
+        is_mixed |= stage.kind in ("join", "lookup") or (is_held and stage.kind == "key_by")
+    return False
 
 
 def as_computed(stages: Sequence[Stage]) -> list[Stage]:

@@ -20,6 +20,7 @@ from testing.tests.differential.pipelines import (
     TEMPLATES,
     Stream,
     delay_s,
+    draw_shared,
     draw_stages,
 )
 
@@ -72,6 +73,8 @@ Driver = Literal["engine", "mesh", "link", "gateway"]
 #: `fleet` is a route with a placeholder. The others are one route, on which each device has its own keys,
 #: all have the same keys, or one source carries all devices and makes each key an origin.
 Layout = Literal["fleet", "own keys", "shared keys", "source"]
+#: What a pipeline may also have: `hysteresis` with delays, and running state behind `key_by`.
+Focus = Literal["", "alarms", "shared"]
 
 
 class Reading(NamedTuple):
@@ -310,7 +313,7 @@ class Plan:
 
 
 def draw_plan(
-    seed: int, *, in_mesh: bool, with_rewinds: bool = False, with_alarms: bool = False, attempt: int = 0
+    seed: int, *, in_mesh: bool, with_rewinds: bool = False, focus: Focus = "", attempt: int = 0
 ) -> Plan:
     """:param attempt: selects another plan for the same seed"""
     drivers: tuple[Driver, ...] = ("gateway", "mesh", "link", "mesh", "mesh")
@@ -318,7 +321,7 @@ def draw_plan(
         # The wrong stages have no templates for gateway files.
         drivers = ("link", "mesh", "mesh", "mesh", "mesh")
     driver = drivers[seed % len(drivers)] if in_mesh else "engine"
-    return _Draw(seed, driver, attempt, with_rewinds=with_rewinds).plan(with_alarms=with_alarms)
+    return _Draw(seed, driver, attempt, with_rewinds=with_rewinds).plan(focus)
 
 
 class _Draw:
@@ -373,7 +376,7 @@ class _Draw:
             begin_s = seconds[-1] + 1 + pause_s
         return seconds
 
-    def plan(self, *, with_alarms: bool = False) -> Plan:
+    def plan(self, focus: Focus) -> Plan:
         stream = Stream(
             has_devices=self.layout == "fleet",
             has_keys=self.has_keys,
@@ -385,7 +388,8 @@ class _Draw:
         )
         stream = stream.after(Stage("lookup")) if self.loss == "omit row" else stream
         kinds = TEMPLATES if self.driver == "gateway" else KINDS
-        stages = draw_stages(self.dice, stream, (*kinds, ALARM) if with_alarms else kinds)
+        draw = draw_shared if focus == "shared" and self.driver != "gateway" else draw_stages
+        stages = draw(self.dice, stream, (*kinds, ALARM) if focus else kinds)
         if self.driver == "gateway":
             # The oracle rounds a time-weighted mean with a function.
             stages = [replace(s, aggregate="increase") if s.aggregate in METERS else s for s in stages]

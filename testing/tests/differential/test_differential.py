@@ -81,6 +81,11 @@ def test_a_filled_gap_and_a_state_that_was_given_up_are_repaired(check) -> None:
     check()
 
 
+@pytest.mark.seeds([1_000_124], new=0)
+def test_the_taints_of_a_repair_cause_no_further_one(check) -> None:
+    check()
+
+
 @pytest.mark.seeds([960_271], new=0)
 def test_a_repair_leaves_it_to_the_live_graph_to_publish_what_an_earlier_window_holds(check) -> None:
     check()
@@ -96,9 +101,19 @@ def test_a_timer_waits_for_a_result_that_is_being_repaired_or_its_results_are_ta
     check()
 
 
-@pytest.mark.seeds([7, 9, 10, 18, 24, 27, 51], new=200)
+@pytest.mark.seeds([7, 9, 10, 29, 83, 92, 145], new=200)
 def test_the_delays_of_hysteresis_agree_with_the_oracle(check) -> None:
     check("alarms")
+
+
+@pytest.mark.seeds([1, 2, 3, 4, 8, 16, 34, 38, 127], new=200)
+def test_running_state_and_timers_behind_key_by_agree_with_the_oracle(check) -> None:
+    check("shared")
+
+
+@pytest.mark.seeds([960_044, 960_087, 960_280], new=0)
+def test_a_repair_leaves_no_taint_for_the_silence_of_a_device_that_it_does_not_depend_on(check) -> None:
+    check()
 
 
 @pytest.mark.seeds([11, 81, 148, 197, 214, 244, 299, 420, 940_083, 940_095], new=200)

@@ -36,6 +36,7 @@ _FORGOTTEN: Final = 2
 _FAILED: Final = 3
 _TIMER_FAILED: Final = 4
 _DUE: Final = 5
+_FIRED: Final = 6
 #: The minimum backoff, in event time, before a failed timer is retried.
 _PAUSE_MIN_NS: Final = 10**9
 #: The watermark at the end of the input.
@@ -204,6 +205,7 @@ class Process(Fold):
         kept, latest, timers = self._states[key]
         others = tuple(timer for timer in timers if timer != time)
         state = KeyState(key, kept, time, watermark, others, time + 1)
+        rows.append((_FIRED, key, time, None))
         try:
             # An earlier version of the program may have set the timer.
             results = [] if self._on_timer is None else _results(self._on_timer, state)

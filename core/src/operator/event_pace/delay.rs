@@ -21,7 +21,7 @@ use crate::operator::keyed::{Key, Keyed, keys_default};
 use crate::operator::outages::Outages;
 use crate::operator::watermark::{Beat, Clock, NOTHING, TimeSettings};
 use crate::operator::{BuildError, Item, Operator, Out, Table, config};
-use crate::origin::{DERIVED, WriterId};
+use crate::origin::{DERIVED, Origin, WriterId};
 use crate::outage::{Outage, Unmeasured};
 use crate::registry::{STATE_EARLY, STATE_PARTIAL};
 use crate::value::Value;
@@ -197,6 +197,39 @@ impl EventPace {
         }
     }
 
+    /// Whether an item has a number, and continues no period.
+    pub(super) fn begins_delay(&self, item: &Item) -> bool {
+        let Rules::Delay(delays) = &self.rules else {
+            return true;
+        };
+        let Ok(Some(number)) = number_of(&delays.of, item) else {
+            return false;
+        };
+        let level = Value::Int(delays.level_of(number));
+        let period = self.periods.get(&item.key).map(|entry| &entry.state);
+        let held = period.filter(|it| item.time <= self.last_of(it));
+        !held
+            .and_then(|it| it.item.as_ref())
+            .is_some_and(|it| it.value.same(&level))
+    }
+
+    /// See `Operator::copy_key`.
+    pub(super) fn copy_delay(&mut self, from: &Self, key: &Key) {
+        let writers = self.watermarks.sources_of(key);
+        let origin = writers
+            .last()
+            .map_or(Origin::LOCAL, |it| it.origin(0).into());
+        let Some(period) = self.periods.copy_key(&from.periods, key) else {
+            return;
+        };
+        if let Some(held) = &mut period.item {
+            // The outages of that writer pause it.
+            held.origin = origin;
+        }
+        let last = period.last;
+        self.watermarks.schedule(key, last);
+    }
+
     /// Take an item of `Kind::Delay`.
     pub(super) fn take_level(&mut self, mut item: Item, out: &mut Out) {
         let Rules::Delay(delays) = &self.rules else {
@@ -213,6 +246,9 @@ impl EventPace {
         let Some(arrival) = self.watermarks.arrive(0, &key, &item, time, out) else {
             return;
         };
+        if item.is_muted {
+            return self.watermarks.advance(&arrival, out);
+        }
         self.watermarks.record_publication(&mut item, time, out);
         self.watermarks.advance(&arrival, out);
         self.end_due(item.ingest, out);

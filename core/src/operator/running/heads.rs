@@ -55,10 +55,33 @@ pub struct Head {
     pub key: Key,
     /// The times of its first and its last item. The first is `i64::MIN` if it is not known.
     pub times: (i64, i64),
-    /// The items since its state began.
+    /// Its timers up to this time have fired, and no later one has.
+    pub fired: i64,
+    /// The items and timers since its state began.
     pub items: u32,
     /// Whether a batch run can recompute its state.
     pub is_repairable: bool,
+}
+
+/// The heads of some keys.
+#[derive(Debug)]
+pub struct Listed {
+    /// Those that it remembers.
+    pub heads: Vec<Head>,
+    /// No other key has had a later item.
+    pub others: i64,
+    /// Their timers have fired up to this time.
+    pub others_fired: i64,
+}
+
+impl Default for Listed {
+    fn default() -> Self {
+        Self {
+            heads: Vec::new(),
+            others: i64::MIN,
+            others_fired: i64::MIN,
+        }
+    }
 }
 
 /// A key that has a state.
@@ -72,10 +95,25 @@ struct Row {
     items: u32,
     /// Stands for the route and the producer of its last item in time.
     writer: u16,
+    /// Whether `last` is the time of a timer, which follows the items with that time.
+    has_fired: bool,
+}
+
+impl Row {
+    /// Return the time of the last item that would be late.
+    fn closed(&self) -> i64 {
+        self.last.saturating_sub(i64::from(!self.has_fired))
+    }
+
+    fn close(&mut self, until: i64) {
+        if until >= self.last {
+            (self.last, self.has_fired) = (until, true);
+        }
+    }
 }
 
 /// `Row::last`, the seconds by which `first` and `stored` precede it, and the other fields.
-type SavedRow = (i64, i64, i64, u32, u16);
+type SavedRow = (i64, i64, i64, u32, u16, bool);
 
 impl From<Row> for SavedRow {
     fn from(row: Row) -> Self {
@@ -86,12 +124,13 @@ impl From<Row> for SavedRow {
             before(row.stored),
             row.items,
             row.writer,
+            row.has_fired,
         )
     }
 }
 
 impl From<SavedRow> for Row {
-    fn from((last, first, stored, items, writer): SavedRow) -> Self {
+    fn from((last, first, stored, items, writer, has_fired): SavedRow) -> Self {
         let time = |before: i64| {
             last.div_euclid(SECOND)
                 .saturating_sub(before)
@@ -103,6 +142,7 @@ impl From<SavedRow> for Row {
             stored: time(stored),
             items,
             writer,
+            has_fired,
         }
     }
 }
@@ -182,6 +222,24 @@ impl Heads {
         self.rows.get(key).map_or(i64::MIN, |it| it.state.last)
     }
 
+    /// Return the time of the last item of a key that would be late.
+    pub(super) fn closed_of(&self, key: &Key) -> i64 {
+        let row = self.rows.get(key).map(|it| it.state.closed());
+        let ended = || self.ended.get(key).map(|it| it.state).or(self.fact(ENDED));
+        row.or_else(ended).unwrap_or(i64::MIN)
+    }
+
+    /// Record that a timer has fired.
+    pub(super) fn add_timer(&mut self, key: &Key, time: i64) {
+        match self.rows.get_mut(key) {
+            Some(entry) => {
+                entry.state.close(time);
+                entry.state.items = entry.state.items.saturating_add(1);
+            }
+            None => self.end(key, time.max(self.closed_of(key))),
+        }
+    }
+
     /// Record an item, and return where it belongs.
     pub(super) fn add(&mut self, item: &Item, out: &Out) -> Place {
         let (time, writer) = (item.time, writer_of(item.origin.id.writer()));
@@ -191,6 +249,7 @@ impl Heads {
             stored: out.storage_time(),
             items: 0,
             writer,
+            has_fired: false,
         };
         let row = &mut self.rows.touch_or(&item.key, || fresh).state;
         let before = *row;
@@ -199,8 +258,8 @@ impl Heads {
         }
         (row.first, row.last) = (row.first.min(time), row.last.max(time));
         row.items = row.items.saturating_add(1);
-        if time >= before.last {
-            row.writer = writer;
+        if time > before.closed() {
+            (row.writer, row.has_fired) = (writer, false);
         }
         if before.writer != writer || item.origin.has(SHARED) {
             row.writer &= !ALONE;
@@ -216,10 +275,16 @@ impl Heads {
             let ended = ended.or_else(|| self.fact(ENDED));
             if let Some(until) = ended.filter(|until| time <= *until) {
                 let last = until.saturating_sub(self.expire.unwrap_or(0));
-                return self.place_before(item, Row { last, ..before }, out);
+                let has_fired = self.expire.is_none();
+                let ended = Row {
+                    last,
+                    has_fired,
+                    ..before
+                };
+                return self.place_before(item, ended, out);
             }
         }
-        if time >= before.last {
+        if time > before.closed() {
             return Place::InOrder;
         }
         self.place_before(item, before, out)
@@ -240,8 +305,9 @@ impl Heads {
         if let Some(entry) = self.rows.get_mut(&item.key).filter(|_| out.batch.is_none()) {
             let row = &mut entry.state;
             row.last = row.last.max(before.last);
+            row.close(before.closed());
             if has_wrong_clock {
-                (row.last, row.items) = (item.time, u32::MAX);
+                (row.last, row.items, row.has_fired) = (item.time, u32::MAX, false);
             }
         }
         if is_repairable {
@@ -289,12 +355,26 @@ impl Heads {
 
     /// Record that a key has no state any more. An item up to a time would have found it.
     pub(super) fn forget(&mut self, key: &Key, until: i64) {
-        let Some(row) = self.rows.take(key).map(|entry| entry.state) else {
-            return;
-        };
+        if let Some(entry) = self.rows.take(key) {
+            self.end_row(key, entry.state, until);
+        }
+    }
+
+    /// Forget the key that has been silent the longest, if it has been since a time.
+    pub(super) fn forget_idle(&mut self, since: i64) {
+        if let Some((key, row)) = self.rows.expire(|row| row.last < since) {
+            self.end_row(&key, row, i64::MIN);
+        }
+    }
+
+    fn end_row(&mut self, key: &Key, row: Row, until: i64) {
         self.change_fact(FIRST, row.first, i64::min);
         self.change_fact(STORED, row.stored, i64::min);
-        self.ended.touch(key).state = until.max(row.last.saturating_sub(1));
+        self.end(key, until.max(row.closed()));
+    }
+
+    fn end(&mut self, key: &Key, until: i64) {
+        self.ended.touch(key).state = until;
         if self.ended.len() > ENDED_MAX
             && let Some((_, until)) = self.ended.expire(|_| true)
         {
@@ -311,7 +391,7 @@ impl Heads {
         while let Some((_, row)) = self.rows.expire(|_| true) {
             self.change_fact(FIRST, row.first, i64::min);
             self.change_fact(STORED, row.stored, i64::min);
-            self.change_fact(ENDED, row.last.saturating_sub(1), i64::max);
+            self.change_fact(ENDED, row.closed(), i64::max);
         }
         while let Some((_, until)) = self.ended.expire(|_| true) {
             self.change_fact(ENDED, until, i64::max);
@@ -323,17 +403,19 @@ impl Heads {
         if let Some(seen) = from.rows.get(key).map(|entry| entry.state) {
             let until = self.ended.take(key).map_or(i64::MIN, |entry| entry.state);
             let ended = until.saturating_sub(self.expire.unwrap_or(0));
-            let row = &mut self
-                .rows
-                .touch_or(key, || Row {
-                    writer: NO_WRITER,
-                    ..seen
-                })
-                .state;
-            (row.first, row.last) = (
-                row.first.min(seen.first),
-                row.last.max(seen.last).max(ended),
-            );
+            let fresh = || Row {
+                writer: NO_WRITER,
+                ..seen
+            };
+            let row = &mut self.rows.touch_or(key, fresh).state;
+            let closed = (row.closed().max(seen.closed())).max(if self.expire.is_none() {
+                until
+            } else {
+                i64::MIN
+            });
+            (row.first, row.has_fired) = (row.first.min(seen.first), false);
+            row.last = row.last.max(seen.last).max(ended);
+            row.close(closed);
             row.items = row.items.max(seen.items);
         }
     }
@@ -349,7 +431,8 @@ impl Heads {
 
     /// Return the keys that have had an item after the start of a writer's gap, each with the time of its last.
     pub(super) fn after(&self, writer: WriterId, gap: &Gap) -> Vec<(Key, i64)> {
-        let is_mixed = self.fact(MIXED).is_some();
+        // An open gap has tainted every key that any origin may write.
+        let is_mixed = gap.is_filled || self.fact(MIXED).is_some();
         let mut rows = Self::of(&self.rows, &gap.scope);
         rows.retain(|(_, row)| {
             gap.scope != Scope::Writer
@@ -367,8 +450,7 @@ impl Heads {
         later.map(|(key, last)| (key.clone(), last)).collect()
     }
 
-    /// Return the heads of some keys, and a time after which no other key has had an item.
-    pub(super) fn list(&self, scope: &Scope, out: &Out) -> (Vec<Head>, i64) {
+    pub(super) fn list(&self, scope: &Scope, out: &Out) -> Listed {
         let (first, others) = (self.fact(FIRST).unwrap_or(i64::MAX), self.fact(ENDED));
         let head = |key: &Key, row: &Row| {
             let is_known = out.repair_edge.is_none_or(|at| self.stored_of(row) > at);
@@ -382,6 +464,7 @@ impl Heads {
                     },
                     row.last,
                 ),
+                fired: row.closed(),
                 items: row.items,
                 is_repairable: self.is_repairable(row, out),
             }
@@ -396,13 +479,15 @@ impl Heads {
                     stored: i64::MAX,
                     items: 0,
                     writer: NO_WRITER,
+                    has_fired: false,
                 };
                 head(key, &row)
             });
         let heads = rows.map(|(key, row)| head(key, row)).chain(ended);
-        (
-            heads.collect(),
-            others.map_or(i64::MIN, |it| it.saturating_add(1)),
-        )
+        Listed {
+            heads: heads.collect(),
+            others: others.map_or(i64::MIN, |it| it.saturating_add(1)),
+            others_fired: i64::MIN,
+        }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: if the caller repairs the results, an item is late for each time that `seal` has returned for its key.
 
-use super::{NOTHING, UNKNOWN, Watermarks};
+use super::{NOTHING, Results, UNKNOWN, Watermarks};
 use crate::gap::{Cause, Gap, Scope};
 use crate::operator::invalid::FinalTimes;
 use crate::operator::keyed::Key;
@@ -33,19 +33,37 @@ impl Watermarks {
         (self.of_all().max(own.unwrap_or(UNKNOWN))).saturating_sub(self.slack())
     }
 
-    /// See `Operator::seal`.
-    pub(in crate::operator) fn seal(&mut self, scope: &Scope, out: &Out) -> FinalTimes {
+    /// Return the known keys of a scope, and the watermark that all keys have at least.
+    fn keys_in(&mut self, scope: &Scope, out: &Out) -> (Vec<Key>, i64) {
         (0..self.clock.ports).for_each(|port| self.use_input(port));
         // Without origins, keys follow the time of storage.
         let free = (0..self.clock.ports).map(|port| self.free_until(port));
         let free = free.min().flatten().filter(|_| !self.clock.watermark);
         let free = free.map_or(UNKNOWN, |limit| limit.min(out.storage_time()));
-        let keys: Vec<Key> = if let Scope::Key(key) = scope {
-            vec![key.clone()]
-        } else {
-            let all = self.keys.iter().map(|(key, _)| key);
-            all.filter(|key| scope.has(key)).cloned().collect()
-        };
+        if let Scope::Key(key) = scope {
+            return (vec![key.clone()], free);
+        }
+        let all = self.keys.iter().map(|(key, _)| key);
+        (all.filter(|key| scope.has(key)).cloned().collect(), free)
+    }
+
+    /// See `Operator::timers_due`.
+    pub(in crate::operator) fn timers_due(&mut self, scope: &Scope, out: &Out) -> FinalTimes {
+        let (keys, free) = self.keys_in(scope, out);
+        let mut times = FinalTimes::all(self.of_all().max(free));
+        for key in keys {
+            let reached = self.of_key(&key).max(free);
+            if matches!(scope, Scope::Key(_)) {
+                times.others = reached;
+            }
+            times.keys.insert(key, reached);
+        }
+        times
+    }
+
+    /// See `Operator::seal`.
+    pub(in crate::operator) fn seal(&mut self, scope: &Scope, out: &Out) -> FinalTimes {
+        let (keys, free) = self.keys_in(scope, out);
         let (slack, delay) = (self.slack(), self.clock.delay);
         let delay = delay.saturating_add(self.clock.tolerance);
         let mut times = FinalTimes::all(self.of_all().max(free).saturating_sub(delay));
@@ -93,7 +111,11 @@ impl Watermarks {
         let newest = self.state.inputs.iter().map(|it| it.newest).max();
         for (since, until) in gap.changes(known) {
             let mut report = |key: &Key| {
-                let (scope, last) = (Scope::Key(key.clone()), until.min(self.closed_of(key)));
+                // An item that waits for its timer has its taints already.
+                let waits = gap.is_filled && self.results == Results::OfItems;
+                let held = self.due_of(key).filter(|_| waits).unwrap_or(UNKNOWN);
+                let last = until.min(self.closed_of(key).max(held));
+                let scope = Scope::Key(key.clone());
                 (self.signal).invalidate(gap.cause, scope, (since, last), gap.root, out);
             };
             if let Scope::Key(key) = &gap.scope {

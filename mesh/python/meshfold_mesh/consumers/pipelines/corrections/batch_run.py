@@ -20,6 +20,7 @@ from meshfold_core.model.clocks import ManualClock
 from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
+from meshfold_core.operators.operator import fold_at
 from meshfold_mesh.consumers.pipelines.corrections.key_writers import inherit_writers
 from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
@@ -112,6 +113,9 @@ class BatchRun:
         for number in (*unused, *observers):
             detach(graph, number)
         inherit_writers(reach, live)
+        for step in (own for own in reach.running if own.stage.running > 1):
+            # As in the live graph, a timer that fails is then not retried.
+            fold_at(graph, step.operator, step.number + 1).savepoint({})
         graph.observe(reach.output, self._keep)
         return reach
 

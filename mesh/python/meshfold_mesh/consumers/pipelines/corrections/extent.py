@@ -134,7 +134,7 @@ class Extent:
         since_ns, until_ns = stage.needs(results.since_ns, results.until_ns)
         if stage.running:
             needs.states.setdefault(source, []).append(results)
-            since_ns = self._state_start(source, results)
+            since_ns = self._state_start(source, results._replace(since_ns=since_ns))
         elif source.has_memory and source in self._seen:
             since_ns = self._first_needed(source, Range(results.keys, since_ns, until_ns))
         if stage.memory_ns and not stage.running:
@@ -224,11 +224,12 @@ class Extent:
             return max(cause_ns, restored_ns)
         if step not in self._seen:
             return cause_ns
-        times = self._seen[step].get(key, [_UNSEEN])[0].times
+        needed, times, _ = self._seen[step].get(key, [_UNSEEN])[0]
         place = bisect_right(times, known_ns)
         if step.stage.memory == "pause":
             end_ns = _chain_end(times, place, known_ns, step.stage.memory_ns) + step.stage.memory_ns
         else:
+            place += needed - 1
             end_ns = times[place] if place < len(times) else LAST_NS
         return max(cause_ns, min(end_ns, restored_ns))
 

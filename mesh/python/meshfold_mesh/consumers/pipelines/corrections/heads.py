@@ -14,6 +14,8 @@ class Head(NamedTuple):
     #: the times of its items. The first is `FIRST_NS` if it is not known
     first_ns: int
     last_ns: int
+    #: its timers up to this time have fired, and no later one has
+    fired_ns: int
     items: int
     is_repairable: bool
 
@@ -28,6 +30,8 @@ class Heads(NamedTuple):
     by_key: dict[str | None, Head]
     #: no other key has had a later item
     others_ns: int
+    #: their timers have fired up to this time
+    others_fired_ns: int
     #: the times up to which the stage has had all items
     complete: FinalTimes
     #: whether an earlier repair has restored their states
@@ -41,8 +45,8 @@ class Heads(NamedTuple):
             yield keys.text, self.by_key[keys.text]
 
     def last_of(self, key: str | None) -> int:
-        """Return the time of the last item of a key."""
-        return self.by_key[key].last_ns if key in self.by_key else self.others_ns
+        """Return the time of the last item or timer of a key."""
+        return self.by_key[key].last_ns if key in self.by_key else max(self.others_ns, self.others_fired_ns)
 
     def first_of(self, key: str | None) -> int:
         """Return a time that precedes no item of a key."""
@@ -58,12 +62,14 @@ class Heads(NamedTuple):
 
     @property
     def last_ns(self) -> int:
-        """The time of the last item of any key."""
-        return max([self.others_ns, *(head.last_ns for head in self.by_key.values())])
+        """The time of the last item or timer of any key."""
+        return max([self.others_ns, self.others_fired_ns, *(head.last_ns for head in self.by_key.values())])
 
-    def cuts(self, until_ns: int) -> FinalTimes:
-        """Return the last times of the items that belong in the states, with the input up to a time."""
+    def cuts(self, until_ns: int) -> tuple[FinalTimes, FinalTimes]:
+        """Return the last times of the items and of the timers in the states, with the input up to a time."""
         complete = self.complete
         keys = self.by_key.keys() | complete.by_key.keys()
-        by_key = {key: max(self.last_of(key), min(complete.of(key), until_ns)) for key in keys}
-        return FinalTimes(max(self.others_ns, min(complete.others_ns, until_ns)), by_key)
+        items = {key: max(self.last_of(key), min(complete.of(key), until_ns)) for key in keys}
+        others_ns = max(self.others_ns, self.others_fired_ns, min(complete.others_ns, until_ns))
+        timers = {key: min(head.fired_ns, until_ns) for key, head in self.by_key.items()}
+        return FinalTimes(others_ns, items), FinalTimes(min(self.others_fired_ns, until_ns), timers)

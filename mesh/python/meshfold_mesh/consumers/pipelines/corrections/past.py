@@ -43,6 +43,8 @@ class Past(msgspec.Struct, omit_defaults=True):
     rewind_limits: Range | None = None
     #: by the address of an output: the times of the first and the last result of its replay so far
     replayed_ns: dict[str, tuple[int, int]] = {}
+    #: by the address of an output: what repairs have recomputed while events of a producer were missing
+    doubted: dict[str, Range] = {}
     #: by the address of an output whose windows have had several widths: a multiple of those
     grids_ns: dict[str, int] = {}
 

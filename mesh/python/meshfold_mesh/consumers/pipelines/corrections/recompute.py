@@ -6,6 +6,7 @@ or that the effect of the cause has not ended, it is repeated with a longer rang
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import ExitStack, closing
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.model.event import Event
@@ -19,6 +20,7 @@ from meshfold_mesh.consumers.ranges import (
     ALL_KEYS,
     FIRST_NS,
     LAST_NS,
+    FinalTimes,
     Keys,
     Range,
     joined_key,
@@ -60,6 +62,8 @@ class Recomputed(NamedTuple):
     unsettled_keys: frozenset[str | None] | None
     #: `needed_since_ns` by input. A table is listed only if an item has found no version up to its time
     needed_since_of: dict[Route[Any], int]
+    #: returns the last result of some keys that the input up to a time affects, as far as the run shows
+    end_of: Callable[[int, Keys], int]
     #: for each stage in `Reach.running`, if the repair has `RunningStates`
     states: Sequence[RecomputedState] = ()
     #: for each stage in `Reach.steps`, what the live graph must know of the run
@@ -133,11 +137,7 @@ class _Recomputation:
                 run = stack.enter_context(
                     closing(BatchRun(self._wiring, self._reach, wanted, planned.until_ns))
                 )
-                for live, own, heads in zip(
-                    self._reach.running, run.reach.running, self._heads, strict=False
-                ):
-                    until_ns = max(items.until_ns for items in planned.states[live])
-                    cut_running(run.graph, own.place, heads.cuts(until_ns))
+                self._cut(run, planned)
                 gaps = await self._feed(run, wanted, planned)
                 is_whole = all(self._since(*own) == FIRST_NS for own in planned.streams.items())
                 extent = Extent(run.reach, run.graph, is_whole=is_whole, heads=self._heads)
@@ -153,6 +153,15 @@ class _Recomputation:
                     return self._outcome(run, gaps, extent, needs, ends)
             if is_short:
                 wanted = self._grown(wanted, GROWTH)
+
+    def _cut(self, run: BatchRun, planned: Needs) -> None:
+        """Let its running states go as far as the live ones. Without those, all wanted timers fire."""
+        for number, (live, own) in enumerate(zip(self._reach.running, run.reach.running, strict=True)):
+            until_ns = max(items.until_ns for items in planned.states[live])
+            if self._heads:
+                cut_running(run.graph, own.place, *self._heads[number].cuts(until_ns))
+            else:
+                cut_running(run.graph, own.place, FinalTimes(LAST_NS, {}), FinalTimes(until_ns, {}))
 
     def _grown(self, wanted: Range, factor: int) -> Range:
         """Return a range whose input is so many times as long, as far as it was requested."""
@@ -276,6 +285,7 @@ class _Recomputation:
             [gap for gap in gaps if covered.overlaps(Range.of_gap(gap))],
             frozenset(keys.text for keys in unsettled) if is_by_key else None,
             since_of,
+            partial(extent.end, needs=needs),
             [
                 RecomputedState(
                     dict.fromkeys(extent.restorable(step, needs), run),

@@ -7,7 +7,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from meshfold_core.model.event import Event
@@ -160,6 +160,8 @@ class RepairPlan(NamedTuple):
     unsent: Collection[str | None] = ()
     #: that of the task, if this is the repair of a rewind
     rewound: Past | None = None
+    #: the time of the last event that `doubtful` stands for
+    doubted_ns: int = LAST_NS
 
 
 @dataclass(slots=True)
@@ -479,6 +481,7 @@ async def _recompute(plan: RepairPlan, store: Store, inputs: _Inputs) -> Recompu
     if not (inputs.writers and plan.reach.has_input_keys):
         return recomputed
     tainted = {key_text(event) for event in recomputed.results if is_partial(event)}
+    tainted.update(key for state in recomputed.states for key in state.runs)
     for writers, own in (await _by_unrelated_writers(store, inputs.writers, tainted)).items():
         inputs.unrelated = writers
         other = await run()
@@ -512,12 +515,10 @@ def _rest_of(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> Gap | None:
     own = Range.of_gap(gap)
     is_final = own.until_ns <= plan.final.latest_ns
     final_ns = own.until_ns if is_final else plan.final.least_of(own.keys)
-    done = own._replace(until_ns=min(final_ns, recomputed.covered.until_ns))
-    if (
-        done.until_ns < done.since_ns
-        or not any(other.union(done) == other for other in plan.ranges)
-        or any(done.overlaps(Range.of_gap(it)) for it in recomputed.gaps if it.cause not in _REPORTED_AGAIN)
-    ):
+    found = (Range.of_gap(it) for it in recomputed.gaps if it.cause not in _REPORTED_AGAIN)
+    ends_ns = (it.since_ns - 1 for it in found if own.overlaps(it))
+    done = own._replace(until_ns=min(final_ns, recomputed.covered.until_ns, *ends_ns))
+    if done.until_ns < done.since_ns or not any(other.union(done) == other for other in plan.ranges):
         return None
     is_filled = done == own
     since_ns = gap.since_ns if is_filled else done.until_ns + 1
@@ -549,6 +550,15 @@ def _without_open(
             yield change
 
 
+def _doubts(plan: RepairPlan, recomputed: Recomputed) -> Callable[[Event[Any]], bool]:
+    """Return a function that tells whether a result is in `RepairPlan.doubtful`, and the data agrees."""
+    may_be_doubtful = _selector(plan.doubtful)
+    if plan.reach.retimes or plan.rewound is not None:
+        return may_be_doubtful
+    end_ns = cache(lambda key: recomputed.end_of(plan.doubted_ns, Keys("key", key)))
+    return lambda event: may_be_doubtful(event) and event.time <= end_ns(key_text(event))
+
+
 def _decide(
     plan: RepairPlan,
     outcome: RepairOutcome,
@@ -561,7 +571,7 @@ def _decide(
     may_be_missing = _selector([Range.of_gap(gap) for gap in recomputed.gaps] if lacks_input else [])
     may_have_expired = _selector([Range.of_gap(gap) for gap in stored.expired])
     may_be_lost = _selector([Range.of_gap(gap) for gap in stored.losses])
-    is_doubtful = _selector(plan.doubtful)
+    is_doubtful = _doubts(plan, recomputed)
     for change in _without_open(plan, outcome, changes, inputs):
         event = change.event
         before = change.stored

@@ -128,6 +128,8 @@ class Repairs:
         self.expects_jitter = False
         #: whether a progress report has overtaken a result that is awaited
         self._has_reported = False
+        #: whether a silent producer has returned since the present repair began
+        self._has_returned = False
 
     @staticmethod
     def saved_in(parts: Mapping[str, bytes]) -> tuple[Past, list[Invalid]] | None:
@@ -230,6 +232,16 @@ class Repairs:
                 results = results._replace(since_ns=since_ns)
                 edited = Invalid(address, results, cause_ns, _EDITED, now_ns, "open", since_ns, is_loss=True)
                 self.invalid.add(edited, now_ns)
+
+    def lift_doubts(self) -> None:
+        """Have the results checked again that repairs may have tainted for a producer which has returned."""
+        self._has_returned = bool(self.invalid.taken)
+        now_ns = self._now_ns()
+        doubted, self.past.doubted = self.past.doubted, {}
+        for address, results in doubted.items():
+            if address in self._outputs:
+                cause_ns = min(results.until_ns, now_ns)
+                self.invalid.add(Invalid(address, results, cause_ns, b"", now_ns, is_loss=True), now_ns)
 
     def out_of_order(self, route: Route[Any], events: list[Event[Any]]) -> list[Event[Any]]:
         """Return the revisions whose order invalidates results, although they enter the graph."""
@@ -522,6 +534,7 @@ class Repairs:
                     if own.producer == _UNSENT and own.results.keys.scope == "key"
                 },
                 self.past if is_rewound else None,
+                min(max((missing.until_ns for missing, _ in doubtful), default=LAST_NS), LAST_NS),
             )
         return None
 
@@ -542,6 +555,7 @@ class Repairs:
         self.invalid.finish()
         self.close()
         self._states = self._restored = None
+        self._has_returned = False
         self._overtaken.clear()
         return taken
 
@@ -592,11 +606,18 @@ class Repairs:
         if outcome.states is not None:
             self._restored = states.restore(outcome.states)
         elif not all(own.is_loss and own.producer != _REPLAYED for own in taken):
+            self.collect()
             for own in taken:
                 self._restored = states.taint(own.results, plan.final.least_of(own.results.keys))
                 missing = own.results._replace(until_ns=own.cause_ns)
-                if not (own.is_loss or own.right) and missing.since_ns <= missing.until_ns:
+                if (
+                    plan.is_marking
+                    and not (own.is_loss or own.right)
+                    and missing.since_ns <= missing.until_ns
+                ):
                     outcome.gaps.append((None, late_gap(missing)))
+            # A stage with timers reports those taints like any other gap.
+            take_invalid(self._graph)
         else:
             self._restored = Restoration(len(states.heads), states.wrong_until_ns)
         if self._restored is None:
@@ -645,12 +666,14 @@ class Repairs:
         now_ns = self._now_ns()
         restored = self._restored
         end_ns = plan.results.until_ns
+        if any(map(plan.results.overlaps, (*plan.doubtful, *plan.lacking))):
+            doubted = self.past.doubted
+            doubted[plan.output.address] = plan.results.union(doubted.get(plan.output.address, plan.results))
+        if self._has_returned:
+            self.lift_doubts()
         for cause in (*outcome.again, *_withdrawn_meters(plan, outcome)):
             self._add_cause(plan.output.address, cause, b"", "stage")
         for own in self._finish():
-            if restored is not None and not outcome.may_return:
-                own.right = max(own.right, restored.right)
-                own.cause_ns = max(own.cause_ns, restored.until_ns)
             results = own.results
             final_ns = plan.final.least_of(results.keys)
             is_settled = outcome.settled_ns < end_ns and outcome.settled_ns <= final_ns
@@ -658,6 +681,9 @@ class Repairs:
                 done = replace(own, results=results._replace(until_ns=min(results.until_ns, end_ns)))
                 done.producer = b"" if own.producer == REWOUND else own.producer
                 self.invalid.add(replace(done, state="due"), now_ns, wait_ns=RETRIES_NS[own.attempts - 1])
+            if restored is not None:
+                own.right = max(own.right, restored.right)
+                own.cause_ns = max(own.cause_ns, restored.until_ns)
             if results.until_ns > end_ns and not is_settled:
                 for keys in _unsettled(own, end_ns, outcome):
                     rest = Range(keys, end_ns + 1, results.until_ns)

@@ -63,9 +63,9 @@ class RunningStates:
         #: for each stage in `Reach.running`
         self.heads: Final[list[Heads]] = []
         for number, step in enumerate(reach.running):
-            rows, others_ns, complete = begin_tail(graph, step.place, reach.keys_at(step, keys))
+            rows, others_ns, fired_ns, complete = begin_tail(graph, step.place, reach.keys_at(step, keys))
             by_key = {row[0]: Head(*row[1:]) for row in rows}
-            self.heads.append(Heads(by_key, others_ns, FinalTimes(*complete), number < right))
+            self.heads.append(Heads(by_key, others_ns, fired_ns, FinalTimes(*complete), number < right))
             if number < right:
                 end_tail(graph, step.place)
 
@@ -101,7 +101,7 @@ class RunningStates:
         return items <= RESULTS_MAX
 
     def restore(self, states: Sequence[RecomputedState]) -> Restoration | None:
-        """Copy the states into the live graph. Return None if a tail is too long."""
+        """Copy the states into the live graph. Return None if the repair has to be repeated."""
         tails: dict[int, list[Range]] = {}
         later_keys: set[str | None] = set()
         # The tail of an earlier stage would reach the later ones a second time.
@@ -130,10 +130,10 @@ class RunningStates:
         live = self._graph, step.place
         if (tail := feed_tail(recomputed, live, keys)) is None:
             return None
-        copy_keys(recomputed, live, keys)
         if step.stage.running > 1:
             source, target = (fold_at(graph, place[0], place[1] + 1) for graph, place in (recomputed, live))
             target.copy_keys(source, keys)
+        copy_keys(recomputed, live, keys)
         return [Range(self._reach.keys_from(step, Keys("key", key)), *times) for key, times in tail.items()]
 
     def taint(self, results: Range, final_ns: int) -> Restoration:

@@ -10,7 +10,7 @@ from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.base.producer_keys import ProducerKey, producer_key, producer_of
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
-from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords, Uncorrected
+from meshfold_mesh.consumers.gap_records import LATE, Finding, GapRecords, Uncorrected, is_unstored
 from meshfold_mesh.consumers.pipelines.analysis.lookback import assigns_times
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change
@@ -80,6 +80,8 @@ class GapRecorder:
         gaps = take_gaps(self._graph)
         if not self._spec.is_stateful:
             return
+        if any(gap.is_filled and is_unstored(gap.cause, gap.since_ns) for *_, gap in gaps):
+            self._repairs.lift_doubts()
         routes = self._routes({tag for tag, *_ in gaps}) if gaps else {}
         keeps_late = any(gap.cause == "late" for *_, gap in gaps) and self._task.keeps_late_events()
         live = {route.tag for route in self._spec.live_inputs}
