@@ -518,7 +518,11 @@ def _rest_of(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> Gap | None:
     found = (Range.of_gap(it) for it in recomputed.gaps if it.cause not in _REPORTED_AGAIN)
     ends_ns = (it.since_ns - 1 for it in found if own.overlaps(it))
     done = own._replace(until_ns=min(final_ns, recomputed.covered.until_ns, *ends_ns))
-    if done.until_ns < done.since_ns or not any(other.union(done) == other for other in plan.ranges):
+    ranges = plan.ranges
+    if any(step.stage.memory == "pause" and not step.stage.running for step in plan.reach.steps):
+        # The live stage repeats such a gap from its start, until its key pauses.
+        ranges = [it._replace(since_ns=min(it.since_ns, recomputed.needed_since_ns)) for it in ranges]
+    if done.until_ns < done.since_ns or not any(other.union(done) == other for other in ranges):
         return None
     is_filled = done == own
     since_ns = gap.since_ns if is_filled else done.until_ns + 1
