@@ -192,6 +192,15 @@ impl EventPace {
                             DropReason::Coalesced,
                             DELIVERY_COALESCED | (old.taints & STATE_EARLY),
                         ),
+                        // That taint would pass from item to item, beyond the reach of its repair.
+                        Kind::Debounce
+                            if self.watermarks.signal.has_repairs() || out.batch.is_some() =>
+                        {
+                            (
+                                DropReason::Sampled,
+                                DELIVERY_SAMPLED | (old.taints & !STATE_PARTIAL),
+                            )
+                        }
                         _ => (DropReason::Sampled, DELIVERY_SAMPLED | old.taints),
                     };
                     out.drop_held(reason, &old);

@@ -202,7 +202,15 @@ impl Running {
             Place::InOrder => {}
             Place::Late if self.signal.has_repairs() => {
                 let (scope, root) = (Scope::Key(item.key.clone()), item.origin.id.producer);
-                (self.signal).invalidate(Cause::Late, scope, (item.time, item.time), root, out);
+                // The present state gets it, even if that has begun after a pause.
+                let is_taken = self.heads.accumulates
+                    && matches!(self.bounds.memory, Memory::UntilPause { .. });
+                let until = if is_taken {
+                    self.heads.last_of(&item.key)
+                } else {
+                    item.time
+                };
+                (self.signal).invalidate(Cause::Late, scope, (item.time, until), root, out);
                 if self.signal.loses_items() {
                     item.mark(ORDER_POSSIBLY_OUT_OF_ORDER);
                 } else if self.has_timers() {
@@ -346,7 +354,10 @@ impl Operator for Running {
         {
             // The taints of the results that it has emitted since then change.
             for (key, last) in self.heads.after(writer, gap) {
-                let times = (gap.since, gap.until.clamp(gap.since, last));
+                // While it was open, it has also tainted the items after its end.
+                let was_open = gap.is_filled && matches!(gap.cause, Cause::Offline | Cause::Behind);
+                let until = if was_open { last } else { gap.until };
+                let times = (gap.since, until.clamp(gap.since, last));
                 (self.signal).invalidate(gap.cause, Scope::Key(key), times, gap.root, out);
             }
         }

@@ -167,12 +167,18 @@ def _interleaved(plan: Plan) -> Iterator[Span]:
 
 
 def _in_order_of_arrival(output: Output) -> list[Span]:
+    missed = [] if output.is_repaired else _too_early(output)
     if all(stage.by_time for stage in output.stages if stage.kind in RUNNING):
-        return []
+        return missed
     if has_mixed_order(output.stages):
         return [_EVERYWHERE]
     redriven = _behind_gaps(output) if output.plan.is_redriven else []
-    return [*affected(output.plan, output.stages, _overtaken(output.plan)), *_late(output), *redriven]
+    return [
+        *affected(output.plan, output.stages, _overtaken(output.plan)),
+        *_late(output),
+        *redriven,
+        *missed,
+    ]
 
 
 def _with_wrong_clock(output: Output) -> list[Span]:
@@ -197,6 +203,9 @@ def _late(output: Output) -> list[Span]:
     is_replayed = output.name == REPLAY or plan.is_rewound_at_end
     # A version of a table applies to all later readings.
     spans = [Span(own.device, own.event_s, inf if own.side == 2 else own.event_s) for own in plan.late]
+    if not output.is_repaired:
+        # In the order of arrival, the readings after a wrong date follow it.
+        spans += (Span(own.device, own.at_s, own.at_s) for own in plan.late if own.at_s < own.event_s)
     if any(stage.by_time for stage in output.stages):
         spans += _overtaken(plan)
         spans += _interleaved(plan) if is_shared(plan, output.stages) else ()

@@ -86,6 +86,11 @@ def test_the_taints_of_a_repair_cause_no_further_one(check) -> None:
     check()
 
 
+@pytest.mark.seeds([1_030_115, 1_030_153, 1_030_199], new=0)
+def test_a_repair_reaches_as_far_as_a_late_event_or_a_taint_has_in_the_live_state(check) -> None:
+    check()
+
+
 @pytest.mark.seeds([960_271], new=0)
 def test_a_repair_leaves_it_to_the_live_graph_to_publish_what_an_earlier_window_holds(check) -> None:
     check()
