@@ -53,9 +53,15 @@ def _settings(stage: StageInfo) -> str:
     return repr((stage.kind, sorted(settings)))
 
 
+def _clock(stage: StageInfo) -> dict[str, Any]:
+    """Return its settings for event time. The `clock` of a watchdog is something else."""
+    clock = stage.config.get("clock")
+    return clock if isinstance(clock, dict) else {}
+
+
 def _hold_ns(stage: StageInfo) -> int:
     span_ns = stage.config.get("gap") or stage.config.get("after", stage.traits.span_ns)
-    return 1 + int(span_ns) + sum(int(stage.config.get("clock", {}).get(name, 0)) for name in _WAITS)
+    return 1 + int(span_ns) + sum(int(_clock(stage).get(name, 0)) for name in _WAITS)
 
 
 def _holding(stages: Sequence[StageInfo]) -> Holding:
@@ -71,7 +77,7 @@ def _shape(graph: Graph, wiring: Dependencies, route: Route[Any]) -> OutputShape
     writers = wiring.writers.get(route, [])
     names = (*wiring.upstream([route]).operators.difference(writers), *writers)
     stages = [stage for name in names for stage in wiring.operators[name].stages]
-    holding = [own for own in stages if own.traits.keeps in _HOLDING or "clock" in own.config]
+    holding = [own for own in stages if own.traits.keeps in _HOLDING or _clock(own)]
     is_window = is_window_output(wiring, route)
     window = holding[-1].config if is_window else {}
     regrouping = [_settings(own) for own in stages if own.traits.sets_key and own.kind != "foreign"]
