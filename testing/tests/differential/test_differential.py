@@ -13,7 +13,7 @@ from testing.tests.differential.edit_plan import EDITS
 from testing.tests.differential.link_plan import with_link
 from testing.tests.differential.on_engine import run_on_engine
 from testing.tests.differential.pipelines import KINDS
-from testing.tests.differential.plan import DAY_S, LOSSES, Correction, Fault, Reading, draw_plan
+from testing.tests.differential.plan import DAY_S, LOSSES, Consumer, Correction, Fault, Reading, draw_plan
 
 pytestmark = pytest.mark.slow
 
@@ -214,6 +214,22 @@ def test_the_gap_of_an_image_from_before_the_first_event_ends_with_the_restore()
     image_s = next(step.at_s for step in plan.frame if isinstance(step, Fault) and step.what == "image")
     assert image_s < plan.readings("truck-2")[0].at_s
     assert not run(plan).differences
+
+
+def test_a_state_behind_a_window_is_not_right_before_all_slices_of_a_backfill_are_repaired() -> None:
+    stages = (
+        oracle.Stage("hopping", 15, slide_s=5, aggregate="sum", grace_s=20, is_outer=True, expire_s=5),
+        oracle.Stage("distinct"),
+        oracle.Stage("sorted_scan", out_of_orderness_s=4),
+    )
+    readings = [
+        Reading(11, "truck-1", 0, "a", 0, 10),
+        Reading(3624, "truck-1", 0, "b", 2, 3624),
+        Reading(3626, "truck-1", 0, "b", 3, -1_727_993, "backfill"),
+        Reading(3626, "truck-1", 0, "b", 2, -1_724_384, "backfill"),
+    ]
+    plan = replace(draw_plan(47, in_mesh=True, with_rewinds=True), driver="engine", rewinds=())
+    assert not run(replace(plan, consumers=(Consumer(stages),), body=tuple(readings))).differences
 
 
 def test_a_link_only_adds_to_a_plan_and_the_seeds_draw_every_kind_of_link() -> None:

@@ -290,7 +290,7 @@ class _Recomputation:
                 RecomputedState(
                     dict.fromkeys(extent.restorable(step, needs), run),
                     extent.entering_ns[step]
-                    <= min(heads.complete.least_of(it.keys) for it in needs.states[step]),
+                    <= min(min(heads.complete.least_of(it.keys), it.until_ns) for it in needs.states[step]),
                 )
                 for step, heads in zip(run.reach.running, self._heads, strict=False)
             ],
