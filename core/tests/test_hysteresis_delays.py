@@ -57,6 +57,21 @@ def test_a_sensor_that_reports_only_changes_has_the_alarms_of_a_polled_one(seed:
     assert seen == {key: [*changes(signal, high_s, low_s)] for key in readings}
 
 
+def test_a_timer_of_an_earlier_stage_does_not_overtake_a_delay_that_ends_with_it() -> None:
+    clock = ManualClock(START)
+    seen: list[bool] = []
+    with mf.Graph(clock=clock) as graph:
+        graph.pipe(IN).debounce("1s").hysteresis(LOW, HIGH, high_for="2s").observe(seen.append)
+        graph.publish(IN, 9)
+        clock.advance(1)
+        graph.advance()
+        clock.advance(0.5)
+        graph.publish(IN, 0)
+        clock.advance(5)
+        graph.advance()
+    assert seen == [False, True, False]
+
+
 def test_the_clock_of_a_graph_ends_a_delay_without_another_event() -> None:
     clock = ManualClock(START + S)
     seen: list[int] = []

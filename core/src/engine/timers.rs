@@ -1,5 +1,7 @@
 //! The deadlines of operators on the steady clock, and running those that are due.
 
+use std::cmp::Reverse;
+
 use super::{Engine, Moment};
 use crate::event::EventId;
 
@@ -63,7 +65,8 @@ impl Engine {
                 }
             }
         }
-        due.sort_unstable();
+        // What a stage emits now must leave its node before an earlier stage gives it further items.
+        due.sort_unstable_by_key(|(id, stage)| (*id, Reverse(*stage)));
         // The item pushed last is processed first. So push in reverse, to process nodes in the order they were
         // installed.
         for (id, stage) in due.into_iter().rev() {
