@@ -186,9 +186,10 @@ def _with_wrong_clock(output: Output) -> list[Span]:
     late = [*_overtaken(plan), *(Span(own.device, own.event_s, own.event_s) for own in plan.late)]
     spans = [own for own in late if plan.clocks[own.device or ""] in ("wrong date", "ahead")]
     # A window that is given up has its result before those of earlier dates.
-    is_shed = plan.loss == "shed" and "wrong date" in plan.clocks.values()
+    has_future = not {"wrong date", "ahead"}.isdisjoint(plan.clocks.values())
+    is_shed = plan.loss == "shed" and has_future
     spans += gaps(plan) if plan.loss == "step clock" or is_shed else ()
-    if is_shared(plan, output.stages) and not {"wrong date", "ahead"}.isdisjoint(plan.clocks.values()):
+    if is_shared(plan, output.stages) and has_future:
         spans += _interleaved(plan)
     kinds = [stage.kind for stage in output.stages]
     if spans and any(own in RUNNING and "key_by" in kinds[place:] for place, own in enumerate(kinds)):

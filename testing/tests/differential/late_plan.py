@@ -42,6 +42,9 @@ def with_late_input(plan: Plan) -> Plan:
         added += _archive(dice, plan, dice.choice(dated))
     rows = [step for step in plan.frame if isinstance(step, Reading) and step.side == 2]
     versions = list(_versions(dice, plan, [row for row in rows if row.device in devices]))
+    if plan.layout == "shared keys":
+        # Only the store knows which of two devices has the last version of one time.
+        versions = list({(row.key, row.time_s): row for row in versions}.values())
     added += versions
     # A handler gets no corrections, and a simulated source does not tell the ids of its events.
     if not (plan.consumers[0].is_handler or (plan.layout == "source" and plan.driver != "engine")):
