@@ -118,13 +118,13 @@ def test_no_rewind_is_advised_for_a_late_event_whose_window_has_lost_input() -> 
     assert [own and own.rewind_ns for own in summaries] == [100, None]
 
 
-def test_a_rewind_keeps_the_gap_of_a_silent_producer() -> None:
+@pytest.mark.parametrize(("expired_ns", "left"), [(0, []), (5, []), (20, ["open"])])
+def test_a_rewind_keeps_the_gap_of_a_silent_producer_whose_events_have_expired(expired_ns, left) -> None:
     records = GapRecords()
     records.add(b"costs", Gap("offline", 10, None, id=1), PLACE, "missing", 30)
-    silences = records.silences()
-    records.recompute(0)
-    assert states(records) == ["open"]
-    assert [own for own, _ in records.doubtful()] == records.silences() == silences != []
+    records.recompute(0, expired_ns=expired_ns)
+    assert [record.state for record in records.records.values()] == left
+    assert [own for own, _ in records.doubtful()] == records.silences(expired_ns)
 
 
 def test_a_successor_reports_no_loss_that_was_accepted_before() -> None:

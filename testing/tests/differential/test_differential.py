@@ -28,7 +28,6 @@ LINK_SEED = 12
 EXPECTED_FAILURES: dict[tuple[Option, ...], set[int]] = {
     # A device has lost readings of which no reader knows.
     (): {103, 4_200_347},
-    ("rewinds",): {4_200_215},
 }
 
 

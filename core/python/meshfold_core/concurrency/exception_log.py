@@ -7,9 +7,8 @@ administer the mesh.
 
 import traceback
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
-
-import msgspec
 
 from meshfold_core.bounded_dict import BoundedDict
 from meshfold_core.text import encodable
@@ -29,7 +28,8 @@ SAMPLE_S: Final = 1.0
 Redact = Callable[[str], str]
 
 
-class RecordedException(msgspec.Struct):
+@dataclass(slots=True)
+class RecordedException:
     """The exceptions of one class, source and line. The message and traceback are a recent sample."""
 
     source: str

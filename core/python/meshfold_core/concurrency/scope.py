@@ -28,9 +28,8 @@ Invariants:
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import dataclass
 from typing import Any, Final, Protocol, Self
-
-import msgspec
 
 from meshfold_core.concurrency.exception_log import ExceptionLog, Redact
 from meshfold_core.concurrency.problem_log import REJECTED, LoggingSink
@@ -68,7 +67,8 @@ class ProblemSink(Protocol):
         ...
 
 
-class _Cleanup(msgspec.Struct, frozen=True, eq=False):
+@dataclass(frozen=True, slots=True, eq=False)
+class _Cleanup:
     step: Callback
 
 

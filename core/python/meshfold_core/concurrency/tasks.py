@@ -7,9 +7,8 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Awaitable, Coroutine, Iterable, Iterator
+from dataclasses import dataclass
 from typing import Any, Final, Self
-
-import msgspec
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
@@ -33,7 +32,8 @@ _log = get_logger("meshfold")
 RECANCEL_S: Final = 2.0
 
 
-class Backoff(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Backoff:
     """An exponential backoff for internal retries, in seconds. It grows from `first_s` to `max_s`."""
 
     first_s: float

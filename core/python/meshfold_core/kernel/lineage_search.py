@@ -2,10 +2,9 @@
 
 import re
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Self
-
-import msgspec
 
 from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
@@ -20,7 +19,8 @@ if TYPE_CHECKING:
 __all__ = ("Causes", "EventFilter", "effects_of", "retained_events")
 
 
-class EventFilter(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class EventFilter:
     """The search criteria. A field that is None matches everything."""
 
     route: Address | None = None

@@ -7,9 +7,8 @@ In a **round**, consecutive layers also rewrite what has not changed. Once it is
 it are not needed. So a snapshot of a large state is taken a little at a time.
 """
 
+from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
-
-import msgspec
 
 __all__ = ("Piece", "Rewrite", "as_layer", "layers_in")
 
@@ -18,7 +17,8 @@ _LENGTH_BYTES: Final = 4
 Piece: TypeAlias = bytes | memoryview
 
 
-class Rewrite(msgspec.Struct):
+@dataclass(slots=True)
+class Rewrite:
     """The part of a round that one checkpoint rewrites. Capturing the state fills in the last two fields."""
 
     round: Literal["none", "begins", "continues"] = "none"

@@ -3,9 +3,8 @@
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
 from typing import Final
-
-import msgspec
 
 __all__ = ("FetchCache", "SharedFetch")
 
@@ -13,10 +12,11 @@ __all__ = ("FetchCache", "SharedFetch")
 VALUES_MAX: Final = 16_384
 
 
-class SharedFetch(msgspec.Struct):
+@dataclass(slots=True)
+class SharedFetch:
     """A running fetch, for which several threads can wait."""
 
-    done: threading.Event = msgspec.field(default_factory=threading.Event)
+    done: threading.Event = field(default_factory=threading.Event)
     data: bytes | None = None
     error: BaseException | None = None
 

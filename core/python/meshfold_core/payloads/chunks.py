@@ -8,9 +8,8 @@ a reader of metadata from confirming a guess about the contents.
 import hashlib
 import struct
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Final
-
-import msgspec
 
 from meshfold_core.errors import PayloadDamaged
 from meshfold_core.model.route import LAZY_BYTES_MAX
@@ -40,7 +39,8 @@ def index_bytes(size: int) -> int:
     return _HEAD.size + -(-size // CHUNK_BYTES) * _HASH_BYTES
 
 
-class ChunkIndex(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class ChunkIndex:
     """The size of a payload in bytes, and its encoded index."""
 
     size: int

@@ -8,11 +8,10 @@ unions and limits only widen. Descriptors may come from other nodes, so the cost
 import json
 import re
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Any, Final
-
-import msgspec
 
 from meshfold_core.schema.codec import CODEC_ERRORS, SCALARS
 from meshfold_core.schema.json_shape import LOWER_LIMITS, UPPER_LIMITS, Shape, alternatives
@@ -58,18 +57,19 @@ class StepBudget:
             raise OverflowError
 
 
-class Changes(msgspec.Struct):
+@dataclass(slots=True)
+class Changes:
     """The differences between two schemas, as human-readable phrases."""
 
     #: what only a mapper can convert
-    breaking: list[str] = msgspec.field(default_factory=list[str])
+    breaking: list[str] = field(default_factory=list[str])
     #: another version or name
-    renamed: list[str] = msgspec.field(default_factory=list[str])
+    renamed: list[str] = field(default_factory=list[str])
     #: the paths of fields with defaults
-    added: list[str] = msgspec.field(default_factory=list[str])
-    removed: list[str] = msgspec.field(default_factory=list[str])
+    added: list[str] = field(default_factory=list[str])
+    removed: list[str] = field(default_factory=list[str])
     #: the paths of new fields without defaults. `breaking` lists them, too
-    required: list[str] = msgspec.field(default_factory=list[str])
+    required: list[str] = field(default_factory=list[str])
 
     @property
     def obstacles(self) -> list[str]:

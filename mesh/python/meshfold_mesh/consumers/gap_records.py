@@ -6,7 +6,7 @@ uses no network and no clock.
 Invariants:
 
 - A gap is `filled` only if a rewind would change a result. One that a rewind finds again is `open`.
-- A rewind does not end the open gap of a silent producer, of which the store may have nothing left.
+- A rewind does not end the open gap of a silent producer whose last events have expired.
 - An accepted gap stays accepted in a rewind. It is reported again if it grows, or if its events arrive.
 """
 
@@ -92,6 +92,10 @@ class _Record(msgspec.Struct, array_like=True):
         """The input that it is about."""
         keys = Keys("device", self.device) if self.device and not self.is_of_node else ALL_KEYS
         return Range(keys, self.since_ns, self.until_ns)
+
+    def is_silent_since(self, expired_ns: int) -> bool:
+        """Return whether results have stopped waiting for its producer, whose last events may have expired."""
+        return self.cause in _SILENT and self.state != "filled" and self.since_ns < expired_ns
 
     def silent_producer(self, name: bytes) -> bytes | None:
         """Return the producer that results have stopped waiting for, unless it is merged with others."""
@@ -306,7 +310,8 @@ class GapRecords(msgspec.Struct, array_like=True):
         """
         first_ns = max(since_ns, retained_ns)
         for name, record in list(self.records.items()):
-            if record.state == "accepted" or (record.state == "open" and record.cause in (DENIED, *_SILENT)):
+            is_kept = (record.cause, record.state) == (DENIED, "open") or record.is_silent_since(expired_ns)
+            if record.state == "accepted" or is_kept:
                 continue
             if record.since_ns >= first_ns or record.cause == DENIED:
                 del self.records[name]
@@ -371,11 +376,9 @@ class GapRecords(msgspec.Struct, array_like=True):
             if not name.endswith(_OF_KEY) and is_unstored(own.cause, own.since_ns) and own.state != "filled"
         ]
 
-    def silences(self) -> list[Range]:
-        """Return the input of the producers that results have stopped waiting for."""
-        return [
-            own.missing for own in self.records.values() if own.cause in _SILENT and own.state != "filled"
-        ]
+    def silences(self, expired_ns: int) -> list[Range]:
+        """Return the input of the silent producers whose last events may have expired at a time."""
+        return [own.missing for own in self.records.values() if own.is_silent_since(expired_ns)]
 
     def lost_since_ns(self, is_selected: Callable[[str], bool]) -> int | None:
         """Return the time of the first lost event of some routes, if there is one."""

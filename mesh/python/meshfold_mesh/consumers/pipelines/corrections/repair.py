@@ -515,8 +515,8 @@ def _rest_of(gap: Gap, plan: RepairPlan, recomputed: Recomputed) -> Gap | None:
     own = Range.of_gap(gap)
     is_final = own.until_ns <= plan.final.latest_ns
     final_ns = own.until_ns if is_final else plan.final.least_of(own.keys)
-    found = (Range.of_gap(it) for it in recomputed.gaps if it.cause not in _REPORTED_AGAIN)
-    ends_ns = (it.since_ns - 1 for it in found if own.overlaps(it))
+    again = (Range.of_gap(it) for it in recomputed.gaps if it.cause not in _REPORTED_AGAIN)
+    ends_ns = (it.since_ns - 1 for it in again if own.overlaps(it))
     done = own._replace(until_ns=min(final_ns, recomputed.covered.until_ns, *ends_ns))
     ranges = plan.ranges
     if any(step.stage.memory == "pause" and not step.stage.running for step in plan.reach.steps):

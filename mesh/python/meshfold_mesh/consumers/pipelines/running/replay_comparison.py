@@ -202,7 +202,7 @@ class ReplayComparison:
         missing = self._missing(output)
         expired = [Range.of_gap(gap) for gap in stored.expired]
         withdrawable_ns = self._withdrawable.since_ns
-        silences = self._state.commands.gaps.silences()
+        silences = self._state.commands.gaps.silences(self._state.repairs.past.expired_ns)
         width_ns = window_ns(self._state.graph)
 
         def is_permitted(change: Change) -> bool:
