@@ -250,6 +250,8 @@ class InvalidRanges:
             own
             for own in ready
             if own.output == first.output and since_ns <= own.results.since_ns <= until_ns
+            # A repair that cannot recompute taints all of its ranges, unless all are losses.
+            if own.is_loss == first.is_loss
             if own is first
             or (own.attempts == first.attempts == 0 and REWOUND not in (own.producer, first.producer))
         ]

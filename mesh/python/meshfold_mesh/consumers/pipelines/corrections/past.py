@@ -11,6 +11,8 @@ __all__ = ("Past",)
 
 #: The most steps of `Past.oldest`.
 STEPS_MAX: Final = 8
+#: Beyond so many ranges of an output, the last one of `Past.doubted` has all further keys.
+DOUBTS_MAX: Final = 64
 #: The most windows of one key between two times of `Past.grids_ns`.
 GRID_WINDOWS_MAX: Final = 2048
 
@@ -44,7 +46,7 @@ class Past(msgspec.Struct, omit_defaults=True):
     #: by the address of an output: the times of the first and the last result of its replay so far
     replayed_ns: dict[str, tuple[int, int]] = {}
     #: by the address of an output: what repairs have recomputed while events of a producer were missing
-    doubted: dict[str, Range] = {}
+    doubted: dict[str, list[Range]] = {}
     #: by the address of an output whose windows have had several widths: a multiple of those
     grids_ns: dict[str, int] = {}
 
@@ -60,6 +62,15 @@ class Past(msgspec.Struct, omit_defaults=True):
         grid_ns = self.grids_ns.get(address, 1)
         since_ns = time_ns - time_ns % grid_ns
         return Range(ALL_KEYS, max(FIRST_NS, since_ns), min(LAST_NS, since_ns + grid_ns - 1))
+
+    def record_doubt(self, address: str, results: Range) -> None:
+        """Add to `doubted`."""
+        ranges = self.doubted.setdefault(address, [])
+        places = (at for at, own in enumerate(ranges) if own.keys.covers(results.keys))
+        if (at := next(places, None if len(ranges) < DOUBTS_MAX else -1)) is None:
+            ranges.append(results)
+        else:
+            ranges[at] = ranges[at].union(results)
 
     def record_time(self, time_ns: int, stored_ns: int) -> None:
         """Record the time of an event that was not stored before `stored_ns`."""

@@ -238,10 +238,9 @@ class Repairs:
         self._has_returned = bool(self.invalid.taken)
         now_ns = self._now_ns()
         doubted, self.past.doubted = self.past.doubted, {}
-        for address, results in doubted.items():
-            if address in self._outputs:
-                cause_ns = min(results.until_ns, now_ns)
-                self.invalid.add(Invalid(address, results, cause_ns, b"", now_ns, is_loss=True), now_ns)
+        for address in self._outputs:
+            for own in doubted.get(address, ()):
+                self.invalid.add(Invalid(address, own, own.until_ns, b"", now_ns, is_loss=True), now_ns)
 
     def out_of_order(self, route: Route[Any], events: list[Event[Any]]) -> list[Event[Any]]:
         """Return the revisions whose order invalidates results, although they enter the graph."""
@@ -666,9 +665,11 @@ class Repairs:
         now_ns = self._now_ns()
         restored = self._restored
         end_ns = plan.results.until_ns
-        if any(map(plan.results.overlaps, (*plan.doubtful, *plan.lacking))):
-            doubted = self.past.doubted
-            doubted[plan.output.address] = plan.results.union(doubted.get(plan.output.address, plan.results))
+        for done in plan.ranges:
+            # The live graph decides on the later results.
+            past = done._replace(until_ns=min(done.until_ns, now_ns))
+            if past.since_ns <= now_ns and any(map(past.overlaps, (*plan.doubtful, *plan.lacking))):
+                self.past.record_doubt(plan.output.address, past)
         if self._has_returned:
             self.lift_doubts()
         for cause in (*outcome.again, *_withdrawn_meters(plan, outcome)):
