@@ -94,7 +94,7 @@ class _Record(msgspec.Struct, array_like=True):
         return Range(keys, self.since_ns, self.until_ns)
 
     def is_silent_since(self, expired_ns: int) -> bool:
-        """Return whether results have stopped waiting for its producer, whose last events may have expired."""
+        """Return whether results no longer wait for its producer, whose last events may have expired."""
         return self.cause in _SILENT and self.state != "filled" and self.since_ns < expired_ns
 
     def silent_producer(self, name: bytes) -> bytes | None:

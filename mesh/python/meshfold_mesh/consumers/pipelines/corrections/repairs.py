@@ -665,13 +665,7 @@ class Repairs:
         now_ns = self._now_ns()
         restored = self._restored
         end_ns = plan.results.until_ns
-        for done in plan.ranges:
-            # The live graph decides on the later results.
-            past = done._replace(until_ns=min(done.until_ns, now_ns))
-            if past.since_ns <= now_ns and any(map(past.overlaps, (*plan.doubtful, *plan.lacking))):
-                self.past.record_doubt(plan.output.address, past)
-        if self._has_returned:
-            self.lift_doubts()
+        self._record_doubts(plan)
         for cause in (*outcome.again, *_withdrawn_meters(plan, outcome)):
             self._add_cause(plan.output.address, cause, b"", "stage")
         for own in self._finish():
@@ -694,6 +688,16 @@ class Repairs:
             if rest.since_ns <= rest.until_ns and not is_settled:
                 waits = replace(own, results=rest, state="open", attempts=0)
                 self._add_open(waits, outcome, now_ns)
+
+    def _record_doubts(self, plan: RepairPlan) -> None:
+        now_ns = self._now_ns()
+        for own in plan.ranges:
+            # The live graph decides on the later results.
+            past = own._replace(until_ns=min(own.until_ns, now_ns))
+            if past.since_ns <= now_ns and any(map(past.overlaps, (*plan.doubtful, *plan.lacking))):
+                self.past.record_doubt(plan.output.address, past)
+        if self._has_returned:
+            self.lift_doubts()
 
     def _add_open(self, waits: Invalid, outcome: RepairOutcome, now_ns: int) -> None:
         """Add a range, and its keys that have a result which the live graph may never publish."""
