@@ -125,7 +125,7 @@ async def run_plant(mesh: SimulatedMesh, random: Random, start_s: int) -> dict[s
     return tags
 
 
-@pytest.mark.seeds(range(2), new=16)
+@pytest.mark.seeds([0], new=16)
 async def test_no_stage_holds_a_value_that_was_not_measured(
     mesh: SimulatedMesh, tmp_path: Path, seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:

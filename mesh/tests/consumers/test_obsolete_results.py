@@ -7,6 +7,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import simulate
 
+pytestmark = pytest.mark.slow
+
 KWH = mf.route("meter/power/kwh", int, retention="30d")
 TOTALS = mf.route("centre/power/totals", int, latest=True)
 DOUBLES = mf.route("centre/power/doubles", int, retention="30d")

@@ -8,6 +8,8 @@ import meshfold as mf
 from meshfold.core.errors import GrantDenied
 from meshfold.testing import simulate
 
+pytestmark = pytest.mark.slow
+
 KWH = mf.route("meter/power/kwh", int, retention="30d")
 DOUBLES = mf.route("centre/power/doubles", int, retention="30d")
 RUNNING = mf.route("centre/power/running", int, retention="30d")

@@ -120,7 +120,9 @@ def test_a_repair_leaves_no_taint_for_the_silence_of_a_device_that_it_does_not_d
     check()
 
 
-@pytest.mark.seeds([11, 81, 148, 197, 214, 244, 299, 420, 940_083, 940_095], new=200)
+@pytest.mark.seeds(
+    [11, 81, pytest.param(148, marks=pytest.mark.soak), 197, 214, 244, 299, 420, 940_083, 940_095], new=200
+)
 def test_customers_totals_so_far_and_shifts_agree_with_the_oracle(check) -> None:
     check("billing")
 
