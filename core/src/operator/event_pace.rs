@@ -192,7 +192,7 @@ impl EventPace {
                             DropReason::Coalesced,
                             DELIVERY_COALESCED | (old.taints & STATE_EARLY),
                         ),
-                        // That taint would pass from item to item, beyond the reach of its repair.
+                        // STATE_PARTIAL would propagate from item to item, beyond the repaired range.
                         Kind::Debounce
                             if self.watermarks.signal.has_repairs() || out.batch.is_some() =>
                         {

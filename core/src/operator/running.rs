@@ -202,7 +202,7 @@ impl Running {
             Place::InOrder => {}
             Place::Late if self.signal.has_repairs() => {
                 let (scope, root) = (Scope::Key(item.key.clone()), item.origin.id.producer);
-                // The present state gets it, even if that has begun after a pause.
+                // The item is added to the current state, even if that state began after a pause.
                 let is_taken = self.heads.accumulates
                     && matches!(self.bounds.memory, Memory::UntilPause { .. });
                 let until = if is_taken {
@@ -354,7 +354,7 @@ impl Operator for Running {
         {
             // The taints of the results that it has emitted since then change.
             for (key, last) in self.heads.after(writer, gap) {
-                // While it was open, it has also tainted the items after its end.
+                // While the gap was open, it also tainted the items after its end.
                 let was_open = gap.is_filled && matches!(gap.cause, Cause::Offline | Cause::Behind);
                 let until = if was_open { last } else { gap.until };
                 let times = (gap.since, until.clamp(gap.since, last));

@@ -377,7 +377,7 @@ class GapRecords(msgspec.Struct, array_like=True):
         ]
 
     def silences(self, expired_ns: int) -> list[Range]:
-        """Return the input of the silent producers whose last events may have expired at a time."""
+        """Return the input of the silent producers whose last events may precede `expired_ns`."""
         return [own.missing for own in self.records.values() if own.is_silent_since(expired_ns)]
 
     def lost_since_ns(self, is_selected: Callable[[str], bool]) -> int | None:

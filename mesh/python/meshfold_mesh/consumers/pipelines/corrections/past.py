@@ -11,7 +11,7 @@ __all__ = ("Past",)
 
 #: The most steps of `Past.oldest`.
 STEPS_MAX: Final = 8
-#: Beyond so many ranges of an output, the last one of `Past.doubted` has all further keys.
+#: The most ranges per output in `Past.doubted`. Further ones are merged into the last.
 DOUBTS_MAX: Final = 64
 #: The most windows of one key between two times of `Past.grids_ns`.
 GRID_WINDOWS_MAX: Final = 2048
@@ -64,7 +64,7 @@ class Past(msgspec.Struct, omit_defaults=True):
         return Range(ALL_KEYS, max(FIRST_NS, since_ns), min(LAST_NS, since_ns + grid_ns - 1))
 
     def record_doubt(self, address: str, results: Range) -> None:
-        """Add to `doubted`."""
+        """Record that results were recomputed while events of a producer were missing."""
         ranges = self.doubted.setdefault(address, [])
         places = (at for at, own in enumerate(ranges) if own.keys.covers(results.keys))
         if (at := next(places, None if len(ranges) < DOUBTS_MAX else -1)) is None:

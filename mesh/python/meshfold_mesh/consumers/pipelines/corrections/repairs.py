@@ -692,7 +692,7 @@ class Repairs:
     def _record_doubts(self, plan: RepairPlan) -> None:
         now_ns = self._now_ns()
         for own in plan.ranges:
-            # The live graph decides on the later results.
+            # Results after the current time come from the live graph, not from a repair.
             past = own._replace(until_ns=min(own.until_ns, now_ns))
             if past.since_ns <= now_ns and any(map(past.overlaps, (*plan.doubtful, *plan.lacking))):
                 self.past.record_doubt(plan.output.address, past)
