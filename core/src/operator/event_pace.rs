@@ -4,6 +4,9 @@
 //! A period of `coalesce` and `throttle` begins with the first item after the previous one. So a gap shifts all periods
 //! until the key pauses for a whole duration, and their results are tainted.
 //!
+//! A period that is dated in the future makes nothing final, so that one wrong date does not silence its key. An item
+//! that falls among such periods after they have ended invalidates their results instead.
+//!
 //! The delays of `hysteresis` are such periods, too. See `delay.rs`.
 
 pub(super) mod delay;
@@ -16,7 +19,7 @@ use super::keyed::{Key, Keyed, keys_default};
 use super::reach::{Bounds, Memory, Order, Reach};
 use super::running::{Copying, same_kind};
 use super::traits::{Keeps, Traits, Use, Values};
-use super::watermark::{self, Beat, Clock, NOTHING, TimeSettings, Waiting, Watermarks};
+use super::watermark::{self, Beat, Clock, NOTHING, SECOND, TimeSettings, Waiting, Watermarks};
 use super::{BuildError, Item, Lead, Operator, Out, Table, load, save};
 use crate::format_level::FormatLevel;
 use crate::gap::{Cause, Scope};
@@ -30,6 +33,8 @@ use crate::registry::{
 pub(super) const OWED_MAX: usize = 4096;
 /// Beyond so many keys with shifted periods, the one that has been silent the longest counts as paused.
 const SHIFTED_MAX: usize = 1 << 20;
+/// Periods in the future that are further apart than this, in ns, are not from the same clock.
+const AHEAD_APART: i64 = 86_400 * SECOND;
 
 /// Which items of a key share a period.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,6 +88,8 @@ struct EventPace {
     owed: Keyed<()>,
     /// The times of the first and the last item of each key whose periods a gap may have shifted.
     shifted: Keyed<(i64, i64)>,
+    /// The first and the last ns at which an item of each key could change a period that has ended in the future.
+    ahead: Keyed<(i64, i64)>,
 }
 
 /// Create an operator with a duration in ns, which leaves the items that are not from a store to `by_clock`.
@@ -109,6 +116,7 @@ impl EventPace {
             periods: Keyed::new(keys_default()),
             owed: Keyed::new(OWED_MAX),
             shifted: Keyed::new(SHIFTED_MAX),
+            ahead: Keyed::new(SHIFTED_MAX),
         }
     }
 
@@ -135,6 +143,9 @@ impl EventPace {
             |period: &Period| time > period.last || time < period.first.saturating_sub(self.ns);
         if (self.periods.get(&key)).is_some_and(|known| is_outside(&known.state)) {
             self.end(&key, End::Forced, item.ingest, out);
+        }
+        if self.is_among_ahead(&key, time) {
+            self.watermarks.invalidate(&key, &item, time, out);
         }
         let (is_new, ns) = (self.periods.get(&key).is_none(), self.ns);
         let is_late = is_new && self.watermarks.check_timers(&mut item, &arrival, out);
@@ -203,6 +214,10 @@ impl EventPace {
                         }
                         _ => (DropReason::Sampled, DELIVERY_SAMPLED | old.taints),
                     };
+                    if item.taints & !old.taints & STATE_PARTIAL != 0 {
+                        // The tainted item may not exist, and then this one is a result.
+                        self.watermarks.omit_results(&key, old.time, old.time, out);
+                    }
                     out.drop_held(reason, &old);
                     period.lost |= taints;
                 }
@@ -228,6 +243,29 @@ impl EventPace {
         time <= self.watermarks.floor_of(key)
             || time < early_first
             || credible.is_some_and(|it| time < it.first.saturating_sub(earlier))
+    }
+
+    /// Whether an item could change a period that has ended in the future.
+    fn is_among_ahead(&mut self, key: &Key, time: i64) -> bool {
+        let Some((first, last)) = self.ahead.get(key).map(|known| known.state) else {
+            return false;
+        };
+        if last <= self.watermarks.floor_of(key) {
+            self.ahead.take(key);
+        }
+        (first..=last).contains(&time)
+    }
+
+    /// Record that a period has ended in the future. Of two clocks, the one that is less ahead counts.
+    #[cold]
+    fn end_ahead(&mut self, key: &Key, period: &Period) {
+        let own = (period.first.saturating_sub(self.ns - 1), period.last);
+        let known = &mut self.ahead.touch_or(key, || own).state;
+        if own.1 < known.0.saturating_sub(AHEAD_APART) {
+            *known = own;
+        } else if own.0 <= known.1.saturating_add(AHEAD_APART) {
+            *known = (known.0.min(own.0), known.1.max(own.1));
+        }
     }
 
     #[cold]
@@ -304,12 +342,12 @@ impl EventPace {
         if end == End::Passed {
             self.watermarks.record_timer(key, period.last);
         }
-        if self.watermarks.signal.has_repairs()
-            && self.kind != Kind::Delay
-            && end != End::Early
-            && period.first <= out.arrival().saturating_add(SKEW_MAX)
-        {
-            self.watermarks.finalize(key, period.last);
+        if self.watermarks.signal.has_repairs() && self.kind != Kind::Delay && end != End::Early {
+            if period.first <= out.arrival().saturating_add(SKEW_MAX) {
+                self.watermarks.finalize(key, period.last);
+            } else {
+                self.end_ahead(key, &period);
+            }
         }
         let Some(mut item) = period.item else {
             if period.lost != 0 {
@@ -369,6 +407,8 @@ impl Operator for EventPace {
                 reach: self.reach(),
                 collects: self.kind != Kind::Throttle,
                 timed: by_clock.traits().timed,
+                added_tables: 1,
+                level_5_tables: 1,
                 ..Traits::on_event_time(Keeps::Period { ns }, Values::Input)
             },
             Rules::Delay(_) => Traits {
@@ -470,6 +510,7 @@ impl Operator for EventPace {
             self.end(&key, End::Forced, now, out);
         }
         self.shifted.clear();
+        self.ahead.clear();
         self.watermarks.reset();
     }
 
@@ -507,6 +548,9 @@ impl Operator for EventPace {
             &mut self.owed,
             &mut self.shifted,
         ]);
+        if self.kind != Kind::Delay {
+            tables.push(&mut self.ahead);
+        }
         tables
     }
 

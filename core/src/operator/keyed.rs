@@ -418,9 +418,13 @@ impl<S: Clone> Keyed<S> {
     }
 
     fn add(&mut self, key: Key, state: S, mark: u64) -> usize {
+        self.add_hashed(self.hasher.hash_one(&key), key, state, mark)
+    }
+
+    fn add_hashed(&mut self, hash: u64, key: Key, state: S, mark: u64) -> usize {
         let party = self.shares.party.filter(|_| key.is_some());
         let entry = Entry {
-            hash: self.hasher.hash_one(&key),
+            hash,
             key,
             mark,
             state,

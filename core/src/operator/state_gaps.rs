@@ -78,7 +78,7 @@ impl StateGaps {
         } else {
             item.time
         };
-        let may_go_back = !item.origin.has(DERIVED | ORDERED);
+        let may_go_back = !(self.is_by_time || item.origin.has(DERIVED | ORDERED));
         let mut is_older = false;
         let first = item.time.saturating_sub(self.expire);
         if self.continues == Some(false) {

@@ -10,6 +10,7 @@ import meshfold as mf
 from mesh.tests.consumers.test_repairs import app_of
 from meshfold.core import KeyState
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.voter.policy import policy_store
 
 pytestmark = pytest.mark.slow
 
@@ -189,19 +190,20 @@ async def test_a_key_with_one_writer_does_not_wait(simulated_mesh: SimulatedMesh
 class Alarm:
     """An alarm, and a handler that pages."""
 
-    async def start(self, mesh: SimulatedMesh, **delays) -> Alarm:
+    async def start(self, mesh: SimulatedMesh, heat=HEAT, **delays) -> Alarm:
         self.mesh = mesh
+        self.heat = heat
         self.start_ns = time.time_ns() - 3600 * SECOND
-        app = app_of(lambda node: node.pipe(HEAT).hysteresis(80, 90, **delays).into(ALARM, name="alarm"))
+        app = app_of(lambda node: node.pipe(heat).hysteresis(80, 90, **delays).into(ALARM, name="alarm"))
         self.depot, self.truck = await mesh.start(("depot", app), "truck")
         self.pages = []
         self.depot.on(ALARM, name="pager")(self.pages.append)
         await mesh.advance(1)
         return self
 
-    async def send(self, *readings: tuple[int, float]) -> None:
+    async def send(self, *readings: tuple[int, float | None]) -> None:
         for second, value in readings:
-            await self.truck.publish(HEAT, value, time=self.start_ns + second * SECOND, id=str(second))
+            await self.truck.publish(self.heat, value, time=self.start_ns + second * SECOND, id=str(second))
         await self.mesh.advance(10)
 
     async def state(self) -> tuple[list[tuple[int, object]], list[bool], bool]:
@@ -252,6 +254,70 @@ async def test_the_delay_of_an_alarm_follows_event_time(simulated_mesh: Simulate
     await alarm.send((100, 95.0), (800, 70.0))
     transitions = [(0, False), (700, True), (800, False), (2300, True)]
     assert await alarm.state() == (transitions, [False, True, False, True], True)
+
+
+async def test_a_null_neither_begins_nor_ends_the_delay_of_an_alarm(simulated_mesh: SimulatedMesh) -> None:
+    heat = mf.route("truck/engine/heat", float | None, retention="30d")
+    alarm = await Alarm().start(simulated_mesh, heat, high_for="600s")
+    await alarm.send((0, 70.0), (500, None), (1000, 95.0), (1200, None), (1700, None))
+    await alarm.send((1300, None))
+    assert await alarm.state() == ([(0, False), (1600, True)], [False, True], True)
+
+    await alarm.send((400, 95.0))
+    assert await alarm.state() == ([(0, False), (1000, True)], [False, True], True)
+
+    await alarm.send((400, None), (1000, None))
+    assert await alarm.state() == ([(0, False)], [False, True, False], False)
+
+
+@pytest.fixture
+def level_4(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(policy_store, "NEWEST_LEVEL", 4)
+
+
+@pytest.mark.usefixtures("level_4")
+async def test_a_delay_goes_on_while_the_level_is_raised(simulated_mesh: SimulatedMesh) -> None:
+    alarm = await Alarm().start(simulated_mesh, high_for="600s")
+    for second, value in ((0, 70.0), (1000, 95.0)):
+        await alarm.truck.publish(HEAT, value, time=alarm.start_ns + second * SECOND)
+    await simulated_mesh.advance(10)
+    await simulated_mesh.stop("depot")
+    alarm.depot = await simulated_mesh.restart("depot")
+    await simulated_mesh.command("upgrade finish")
+    await simulated_mesh.advance(5)
+
+    await alarm.send((1700, 95.0), (2000, 70.0), (3000, 70.0))
+    await alarm.send((2200, 95.0))
+
+    stored, _, is_on = await alarm.state()
+    assert stored == [(0, False), (1600, True), (2000, False), (2800, True), (3000, False)]
+    assert not is_on
+
+
+PERIODS = {
+    "throttle": (lambda pipe: pipe.throttle("10s"), [2, 1, 4]),
+    "coalesce_latest": (lambda pipe: pipe.coalesce_latest("10s"), [2, 3, 4]),
+    "debounce": (lambda pipe: pipe.debounce("10s"), [2, 3, 4]),
+    "sample": (lambda pipe: pipe.sample("1m"), [2, 4]),
+}
+
+
+@pytest.mark.parametrize(("stage", "expected"), PERIODS.values(), ids=PERIODS)
+async def test_a_period_in_the_future_goes_on_after_an_older_event(
+    simulated_mesh: SimulatedMesh, stage, expected
+) -> None:
+    fuel = mf.route("truck/engine/fuel", int, retention="1d", max_age="5s")
+    app = app_of(lambda node: stage(node.pipe(fuel)).into(USED, name="used"))
+    depot, truck = await simulated_mesh.start(("depot", app), "truck")
+    ahead_ns = (time.time_ns() // (60 * SECOND) + 4) * 60 * SECOND
+
+    times = (ahead_ns, time.time_ns(), ahead_ns + 7 * SECOND, ahead_ns + 30 * SECOND)
+    for litres, at in enumerate(times, 1):
+        await truck.publish(fuel, litres, time=at)
+        await simulated_mesh.advance(1)
+    await simulated_mesh.advance(480)
+
+    assert [value for _, value in await rows(depot, USED)] == expected
 
 
 def _drive(state: KeyState[int], litres: int) -> None:

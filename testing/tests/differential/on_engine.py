@@ -427,14 +427,16 @@ class Task:
         """Revisions invalidate results, and the other events enter the graph."""
         repairs = self._repairs
         is_table = entry.given in self._wiring.table_inputs
-        repaired = repairs.out_of_order(entry.given, events)
+        repaired = {event.id: event for event in repairs.out_of_order(entry.given, events)}
         if self._backlog is not None and not is_table:
             events = without_revisions(self._backlog.select(events))
         revisions = set(correction_indices(events, additions=repairs.covers_all))
-        entering = {event.id for at, event in enumerate(events) if at not in revisions}
-        self._take_revisions(entry, [event for event in repaired if event.id in entering])
-        for is_revision, run in groupby(enumerate(events), lambda pair: pair[0] in revisions):
-            (self._take_revisions if is_revision else self._push_events)(entry, [event for _, event in run])
+        runs = groupby(enumerate(events), lambda pair: (pair[0] in revisions, pair[1].id in repaired))
+        for (is_revision, is_late), run in runs:
+            alike = [event for _, event in run]
+            if is_late and not is_revision:
+                self._take_revisions(entry, [repaired[event.id] for event in alike])
+            (self._take_revisions if is_revision else self._push_events)(entry, alike)
 
     def _take_revisions(self, entry: Entry, events: list[mf.Event[float]]) -> None:
         if events:

@@ -113,6 +113,22 @@ impl<S: Clone> Keyed<S> {
         }
     }
 
+    /// Return the hash of each row, and its place if its key is known. In these loops, the processor waits for several at once.
+    fn locate(&self, rows: &[Entry<S>]) -> Vec<(u64, Option<usize>)> {
+        let hash_of = |row: &Entry<S>| (self.hasher.hash_one(&row.key), None);
+        let mut located: Vec<_> = rows.iter().map(hash_of).collect();
+        for (row, (hash, place)) in rows.iter().zip(&mut located) {
+            let has_key = |place: &usize| self.entries[*place].key == row.key;
+            *place = self.places.find(*hash, has_key).copied();
+        }
+        located
+    }
+
+    fn add_saved(&mut self, hash: u64, saved: Entry<S>) -> usize {
+        self.shares.party = saved.party;
+        self.add_hashed(hash, saved.key, saved.state, saved.mark)
+    }
+
     fn apply(&mut self, mut layer: Layer<Entry<S>>) {
         if layer.is_whole {
             self.replace(std::mem::take(&mut layer.touched));
@@ -126,10 +142,16 @@ impl<S: Clone> Keyed<S> {
                 entry.state = saved.state;
             }
         }
-        for saved in layer.touched {
-            self.take(&saved.key);
-            self.shares.party = saved.party;
-            self.add(saved.key, saved.state, saved.mark);
+        for ((hash, place), saved) in self.locate(&layer.touched).into_iter().zip(layer.touched) {
+            let Some(place) = place else {
+                self.add_saved(hash, saved);
+                continue;
+            };
+            self.touch_at(place);
+            let entry = &mut self.entries[place];
+            self.shares.remove(entry);
+            (entry.mark, entry.state, entry.party) = (saved.mark, saved.state, saved.party);
+            self.shares.add(entry);
         }
         for hash in &layer.returned {
             self.lost.known.remove(hash);
@@ -141,13 +163,13 @@ impl<S: Clone> Keyed<S> {
     }
 
     fn apply_rewritten(&mut self, rewritten: Rewritten<Entry<S>>) {
-        for saved in rewritten.rows {
-            if let Some(entry) = self.get_mut(&saved.key) {
+        for ((hash, place), saved) in self.locate(&rewritten.rows).into_iter().zip(rewritten.rows) {
+            if let Some(place) = place {
+                let entry = &mut self.entries[place];
                 (entry.mark, entry.state) = (saved.mark, saved.state);
                 continue;
             }
-            self.shares.party = saved.party;
-            let place = self.add(saved.key, saved.state, saved.mark);
+            let place = self.add_saved(hash, saved);
             self.unlink(place);
             self.join(place, self.oldest);
             self.join(NONE, place);

@@ -97,7 +97,7 @@ class InputRevisions:
     def _items(self, route: Route[Any], item: WorkItem) -> list[WorkItem]:
         graph = self._graph
         events = item.events
-        repaired = graph.repairs.out_of_order(route, events)
+        repaired = {event.id: event for event in graph.repairs.out_of_order(route, events)}
         if (backlog := self._backlogs.get(route)) is not None and (
             backlog or correction_indices(events, True)
         ):
@@ -106,19 +106,19 @@ class InputRevisions:
             ]
             item = replace(item, events=events)
         revisions = set(correction_indices(events, additions=graph.repairs.covers_all))
+        if not (revisions or repaired):
+            return [item] if events else []
         items: list[WorkItem] = []
-        if repaired:
-            entering = {event.id for at, event in enumerate(events) if at not in revisions}
-            if late := [event for event in repaired if event.id in entering]:
-                items.append(WorkItem([], action=partial(graph.take_revisions, route, late)))
-        if not revisions:
-            return [*items, item] if events else []
-        for is_revision, run in groupby(enumerate(events), lambda pair: pair[0] in revisions):
+        runs = groupby(enumerate(events), lambda pair: (pair[0] in revisions, pair[1].id in repaired))
+        for (is_revision, is_late), run in runs:
             alike = [event for _, event in run]
             if is_revision:
                 items.append(WorkItem(alike, action=partial(graph.take_revisions, route, alike)))
-            else:
-                items.append(replace(item, events=alike))
+                continue
+            if is_late:
+                late = [repaired[event.id] for event in alike]
+                items.append(WorkItem([], action=partial(graph.take_revisions, route, late)))
+            items.append(replace(item, events=alike))
         return items
 
 
