@@ -1,6 +1,7 @@
 """Around the deploy of another window, each result is right, tainted, or in a gap."""
 
-from collections.abc import Callable, Sequence
+import operator
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import pytest
@@ -71,17 +72,44 @@ EDITS: dict[str, tuple[Stages, Stages, dict[int, object], dict[int, object]]] = 
 }
 
 
-def edited(version: int) -> App:
+def hops(width: str) -> Stages:
+    return lambda pipe: pipe.hopping_window(width, "1m", aggregate=mf.sum_())
+
+
+#: The same for one device, with the results of `tea`. It has had 1 at 30 s and at 50 s, and has 2 at 600 s.
+#: Before the deploy, `rum` has moved the time on to 390 s.
+SILENT_EDITS: dict[str, tuple[Stages, Stages, dict[int, object]]] = {
+    "function-total": (
+        lambda pipe: sums("1m")(pipe).scan(operator.add, 0),
+        lambda pipe: sums("2m")(pipe).scan(operator.add, 0),
+        {59: 2, 119: 2, 719: 4},
+    ),
+    "added-total": (
+        lambda pipe: pipe.map(abs),
+        lambda pipe: sums("1m")(pipe).scan(mf.sum_()),
+        {30: 1, 50: 1, 59: 2, 659: 4},
+    ),
+    "longer-hops": (hops("1m"), hops("2m"), {59: 2, 119: 2, 659: 2, 719: 2}),
+    "sorted-input": (
+        sums("1m"),
+        lambda pipe: sums("1m")(pipe.scan(mf.sum_(), out_of_orderness="5s")),
+        {59: 2, 659: 4},
+    ),
+}
+
+
+def edited(version: int, edits: Mapping[str, Sequence[Any]] = EDITS, source: mf.Route[int] = FLEET) -> App:
     def declare(node: mf.Node) -> None:
-        for name, edit in EDITS.items():
-            stages: Any = edit[version]
-            stages(node.pipe(FLEET)).into(output(name), name=name)
+        for name, edit in edits.items():
+            edit[version](node.pipe(source)).into(output(name), name=name)
 
     return app_of(declare)
 
 
-async def results(shop: Shop, node: mf.Node, route: mf.Route[int], key: str = "tea") -> dict[int, object]:
-    events = await node.history(route, key=key)
+async def results(
+    shop: Shop, node: mf.Node, route: mf.Route[int], key: str = "tea", device: str | None = None
+) -> dict[int, object]:
+    events = await node.history(route, key=key, device=device)
     rows: dict[int, object] = {
         (own.time - shop.start_ns) // SECOND: (own.value, "partial")
         if "STATE_PARTIAL" in own.taints
@@ -117,6 +145,71 @@ async def test_results_continue_after_the_last_one_of_each_key(simulated_mesh: S
         "session",
         "filtered",
     }
+
+
+async def test_a_silent_key_gets_the_results_after_its_last_one(simulated_mesh: SimulatedMesh) -> None:
+    shop = Shop(simulated_mesh)
+    till, books = await simulated_mesh.start("till", ("books", edited(0, SILENT_EDITS, SALES)))
+    await shop.sell(till, (30, 1), (50, 1))
+    await shop.sell(till, (390, 1), key="rum")
+
+    books = await simulated_mesh.restart(books, edited(1, SILENT_EDITS, SALES))
+    await shop.sell(till, (600, 2), (1200, 0))
+
+    found = {name: await results(shop, books, output(name)) for name in SILENT_EDITS}
+    assert found == {name: edit[2] for name, edit in SILENT_EDITS.items()}
+    assert await shop.warnings() == []
+
+
+async def test_what_the_earlier_keys_had_waited_for_is_a_gap(simulated_mesh: SimulatedMesh) -> None:
+    def totals(pipe: Pipeline[int, Any]) -> Pipeline[int, Any]:
+        return sums("1m")(pipe).results("final").scan(mf.sum_())
+
+    edits = {"totals": (lambda pipe: totals(pipe.key_by(mf.key)), lambda pipe: totals(pipe))}
+    shop = Shop(simulated_mesh)
+    north, south, books = await simulated_mesh.start("north", "south", ("books", edited(0, edits)))
+    await shop.sell(south, (90, 1), route=FLEET.of("south"))
+    await shop.sell(north, (30, 1), (150, 2), (270, 4), route=FLEET.of("north"))
+
+    books = await simulated_mesh.restart(books, edited(1, edits))
+    await simulated_mesh.advance(5)
+
+    history = await books.history(output("totals"), device="north")
+    is_published = any(own.time == shop.at(180) - 1 for own in history)
+    assert is_published or any(own.since < shop.at(180) <= own.until + 1 for own in history.gaps)
+
+
+async def test_a_successor_continues_after_results_that_were_never_reported(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    def regrouped(width: str) -> Stages:
+        return lambda pipe: pipe.tumbling_window(width, aggregate=mf.sum_(), idle="1s").key_by(mf.key)
+
+    edits = {
+        "wider": (sums("1m"), sums("5m")),
+        "regrouped": (regrouped("1m"), regrouped("5m")),
+        "sessions": [
+            lambda pipe, gap=gap: pipe.session_window(gap, aggregate=mf.sum_()) for gap in ("50s", "100s")
+        ],
+    }
+    shop = Shop(simulated_mesh)
+    north, south, _ = await simulated_mesh.start("north", "south", ("books", edited(0, edits)))
+    await simulated_mesh.advance(20)
+    await shop.sell(south, (10, 8), route=FLEET.of("south"))
+    await shop.sell(north, (30, 1), (90, 2), route=FLEET.of("north"))
+
+    simulated_mesh.kill("books")
+    books = await simulated_mesh.replace("books", edited(1, edits))
+    # The repair for this late reading publishes the session.
+    await shop.sell(north, (80, 4), (1200, 0), route=FLEET.of("north"))
+    await shop.sell(south, (1200, 0), route=FLEET.of("south"))
+    await simulated_mesh.advance(10)
+
+    assert await results(shop, books, output("wider"), device="north") == {59: 1, 299: 6}
+    assert await results(shop, books, output("sessions"), device="north") == {79: 1, 189: (7, "partial")}
+    assert not [
+        own for own in await books.history(output("regrouped")) if own.provisional and own.time < shop.at(900)
+    ]
 
 
 async def test_a_window_that_may_overlap_is_tainted_if_its_node_is_offline(

@@ -41,7 +41,7 @@ from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
-from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, Range
+from meshfold_mesh.consumers.ranges import FIRST_NS
 from meshfold_mesh.consumers.resume_point import TaskResumePoint
 from meshfold_mesh.consumers.runner import (
     NewOffset,
@@ -106,6 +106,11 @@ async def _closing(graph: TaskGraph) -> AsyncGenerator[None]:
             await asyncio.shield(asyncio.to_thread(graph.close))
         else:
             graph.close()
+
+
+def _has_resumed(checkpoints: Checkpoints, graph: TaskGraph) -> bool:
+    """Return whether this is the first run of a task that continues that of a replaced node."""
+    return checkpoints.is_local and graph.replay.is_silent and not graph.head.producer
 
 
 class GraphDefinition(TaskDefinition):
@@ -269,9 +274,9 @@ class GraphDefinition(TaskDefinition):
             _log.warning("%s keeps its state, although %s: %s", self.name.text, lost.change, why)
             graph.task.keep_state()
             lost = None
-        if checkpoints.is_local and graph.replay.is_silent and not head.producer:
-            # It has resumed on another node, whose last version may have had other windows.
-            moved = [*moved, *graph.rebuild.lookbacks()]
+        if _has_resumed(checkpoints, graph):
+            # The last version on the other node may have had other windows, or other functions.
+            moved = [*moved, *(self._spec.shapes if graph.is_edited else graph.rebuild.lookbacks())]
         # An output without a state has no operator to rebuild, and all are rebuilt for other partitions.
         stateful = () if graph.replay.is_silent else graph.rebuild.lookbacks()
         moved = [*moved, *(address for address in graph.results.cuts.reshaped if address not in stateful)]
@@ -303,23 +308,25 @@ class GraphDefinition(TaskDefinition):
         offset = graph.offset.offset or ReaderOffset()
         first_ns = None if graph.replay.new_inputs else max(past.kept_ns, past.start_ns, offset.since_ns or 0)
         now_ns = context.me.clock.physical.now()[0]
-        for route in self.outputs:
-            is_written = route.address in addresses and route.address in {
-                *graph.head.numbers,
-                *graph.head.marks.newest,
-            }
-            if not (is_written and graph.results.cuts.is_needed(route.address)):
+        cuts = graph.results.cuts
+        has_resumed = _has_resumed(checkpoints, graph)
+        written = {*graph.head.numbers, *graph.head.marks.newest}
+        for route in (own for own in self.outputs if own.address in addresses):
+            is_needed = cuts.is_needed(route.address)
+            if not (has_resumed or (is_needed and route.address in written)):
                 continue
             last = await self._last_results(context, checkpoints, graph, route)
-            graph.results.cuts.follow(graph.graph, route, last, first_ns)
+            if has_resumed and graph.is_edited:
+                kept_ns = max(graph.repairs.past.kept_ns, min(last.newest_ns, now_ns) + 1)
+                graph.repairs.past.kept_ns = kept_ns
+            if is_needed:
+                cuts.follow(graph.graph, route, last, first_ns, is_edited=graph.is_edited)
             before_ns = saved_widths(checkpoints.state.parts).get(route.address, 0)
             if before_ns != (after_ns := self._spec.widths_ns.get(route.address, 0)):
                 graph.repairs.past.record_widths(route.address, before_ns, after_ns)
             reach = graph.repairs.reach_of(route.address)
-            if last.open_ns and reach is not None and reach.outcome == "recomputed":
+            if (shown := last.provisional) and reach is not None and reach.outcome == "recomputed":
                 # No window of this version may follow these provisional results.
-                firsts_ns, lasts_ns = zip(*last.open_ns.values(), strict=True)
-                shown = Range(ALL_KEYS, min(firsts_ns), max(lasts_ns))
                 graph.repairs.invalid.add(
                     Invalid(route.address, shown, shown.until_ns, b"", now_ns, is_loss=True), now_ns
                 )
@@ -331,9 +338,12 @@ class GraphDefinition(TaskDefinition):
         past = graph.repairs.past
         has_former_producers = max(past.closed_ns, past.foreign_ns) > FIRST_NS
         newest_ns = graph.head.marks.newest.get(route.address)
-        if newest_ns is None and not has_former_producers:
-            return LastResults()
         now_ns = context.me.clock.physical.now()[0]
+        if _has_resumed(checkpoints, graph):
+            # The other node may have gone on after its last report.
+            newest_ns = max(now_ns, newest_ns or 0)
+        elif newest_ns is None and not has_former_producers:
+            return LastResults()
         newest_ns = now_ns if newest_ns is None else newest_ns
         if not route.has_history:
             return LastResults(newest_ns)
@@ -358,8 +368,8 @@ class GraphDefinition(TaskDefinition):
                 last.others_ns = min(last.others_ns, newest_ns)
                 return last
         last = LastResults(newest_ns)
-        if graph.results.cuts.held_ns(route.address):
-            last.open_ns[None] = max(0, newest_ns - graph.results.cuts.held_ns(route.address)), newest_ns
+        if held_ns := graph.results.cuts.held_ns(route.address):
+            last.shown_ns = max(0, newest_ns - held_ns), newest_ns
         return last
 
     async def _start_live(

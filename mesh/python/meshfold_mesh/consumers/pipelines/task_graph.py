@@ -308,6 +308,11 @@ class TaskGraph:
         if self.spec.inputs:
             set_storage_time(self.graph, stored_ns)
 
+    def end_redrive(self, event: Event[Any]) -> None:
+        """Record that the graph has taken the event of a dead letter."""
+        self.push_gap(event, is_filled=True)
+        self.repairs.invalidate_redriven(self._inputs.given(event.route), event)
+
     def push_gap(self, event: Event[Any], *, cause: str = "dead_letter", is_filled: bool = False) -> None:
         """Tell the stages that they lack an event, or no longer do."""
         if self.spec.reads_progress and not event.provisional:
@@ -333,7 +338,9 @@ class TaskGraph:
         room_bytes = self.outputs.room_bytes
         pending = None if self.replayed is None else self.replayed.pending
         if pending is None or pending.is_done:
-            return self.repairs.publish(room_bytes, self.outputs.take)
+            is_rewound = self.repairs.is_rewinding
+            outputs = self.repairs.publish(room_bytes, self.outputs.take)
+            return outputs if is_rewound else list(map(self.results.cuts.of_repair, outputs))
         outputs = pending.publish(room_bytes, {}, (), self.outputs.take, keeps_origins=False)
         if self.repairs.has_started:
             return outputs
@@ -360,9 +367,10 @@ class TaskGraph:
             live = [own for own in live if own.address not in replayed.outputs]
             replayed.add(withheld)
         live = self.results.select(live, self.graph)
-        self._record_doubts()
         live = [repairs.hold_back(output, is_prompt=is_prompt) for output in live]
-        return [*live, *self.results.renumbered(self._corrections())], withheld
+        corrections = self.results.renumbered(self._corrections())
+        self._record_doubts()
+        return [*live, *corrections], withheld
 
     def _record_doubts(self) -> None:
         cuts = self.results.cuts

@@ -34,7 +34,7 @@ class OutputShape(NamedTuple):
     """Digests and limits of the stages before an output."""
 
     holding: Holding
-    #: the same without the window whose results the output has
+    #: the same without the window whose results the output has, and without the delays of timers
     inner: Holding
     #: a digest of the stages that assign keys
     keys: bytes
@@ -59,18 +59,23 @@ def _clock(stage: StageInfo) -> dict[str, Any]:
     return clock if isinstance(clock, dict) else {}
 
 
-def _hold_ns(stage: StageInfo) -> int:
+def _hold_ns(stage: StageInfo, timers_ns: int) -> int:
     span_ns = stage.config.get("gap") or stage.config.get("after", stage.traits.span_ns)
+    if stage.traits.keeps in ("sorted", "all"):
+        span_ns = timers_ns if _clock(stage).get("early") else 0
     return 1 + int(span_ns) + sum(int(_clock(stage).get(name, 0)) for name in _WAITS)
 
 
-def _holding(stages: Sequence[StageInfo]) -> Holding:
-    return Holding(digest(sorted(map(_settings, stages))), min(LAST_NS, sum(map(_hold_ns, stages))))
+def _holding(stages: Sequence[StageInfo], timers_ns: int) -> Holding:
+    """:param timers_ns: what counts for the timers of a function, whose times are not known"""
+    hold_ns = sum(_hold_ns(stage, timers_ns) for stage in stages)
+    return Holding(digest(sorted(map(_settings, stages))), min(LAST_NS, hold_ns))
 
 
 def _selects(stage: StageInfo) -> bool:
-    spreads = any(function.startswith("spread") for function in stage.config.get("functions", ()))
-    return spreads or stage.kind == "take" or stage.traits.selects or stage.traits.keeps in _SELECTING
+    """`key_results` ends a `process`, and `with_key` begins a `scan`."""
+    compares = stage.traits.keeps in _SELECTING and stage.kind != "with_key"
+    return compares or stage.kind in ("take", "key_results") or stage.traits.selects
 
 
 def _shape(graph: Graph, wiring: Dependencies, route: Route[Any]) -> OutputShape:
@@ -82,8 +87,8 @@ def _shape(graph: Graph, wiring: Dependencies, route: Route[Any]) -> OutputShape
     window = holding[-1].config if is_window else {}
     regrouping = [_settings(own) for own in stages if own.traits.sets_key and own.kind != "foreign"]
     return OutputShape(
-        _holding(holding),
-        _holding(holding[:-1] if is_window else holding),
+        _holding(holding, LAST_NS),
+        _holding(holding[:-1] if is_window else holding, 0),
         digest((sorted(regrouping), sorted(key_digests(graph, wiring, writers).values()))),
         any(map(_selects, stages)),
         is_window and window.get("slide") in (None, window.get("width")),

@@ -9,7 +9,7 @@ from typing import Any, Final
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, key_text
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Range, key_text
 from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable import ReaderOffset
 from meshfold_mesh.durable.history.scanner import Scanner
@@ -21,6 +21,8 @@ __all__ = ("KEYS_MAX", "LastResults", "newest_keys")
 
 #: The keys of one output that are remembered: those with the newest results.
 KEYS_MAX: Final = 8192
+#: The provisional results that are told apart. Beyond that, they count as open even if they become final.
+OPEN_MAX: Final = 1 << 18
 
 
 def newest_keys(times_ns: dict[str | None, int]) -> dict[str | None, int]:
@@ -39,13 +41,21 @@ class LastResults:
         self.times_ns: dict[str | None, int] = {}
         #: The other keys may have had results up to this time.
         self.others_ns = others_ns
-        #: by full key: the first and the last time of the provisional results that follow
-        self.open_ns: dict[str | None, tuple[int, int]] = {}
+        #: the times of the results that are still provisional, by full key and `result_id`
+        self._open_ns: dict[tuple[str | None, object], int] = {}
+        #: Further ones may be among these times.
+        self.shown_ns: tuple[int, ...] = ()
 
     @property
     def newest_ns(self) -> int:
         """An upper bound of all of them."""
         return max([self.others_ns, *self.times_ns.values()])
+
+    @property
+    def provisional(self) -> Range | None:
+        """A range with all results that have no final update, if there are any."""
+        times_ns = (*self.shown_ns, *self._open_ns.values())
+        return Range(ALL_KEYS, min(times_ns), max(times_ns)) if times_ns else None
 
     @classmethod
     async def read(
@@ -88,16 +98,18 @@ class LastResults:
     def _add(self, results: Iterable[Event[Any]], now_ns: int) -> None:
         for result in results:
             key = key_text(result)
-            first_ns, last_ns = self.open_ns.get(key, (LAST_NS, FIRST_NS))
-            if result.provisional:
-                self.open_ns[key] = min(first_ns, result.time), max(last_ns, result.time)
-            elif result.window_start is not None or result.time <= now_ns + AHEAD_NS:
+            # Behind a `key_by`, the results of one key do not become final in the order of their times.
+            name = key, result.time if result.result_id is None else result.result_id
+            self._open_ns.pop(name, None)
+            if result.provisional and not result.withdrawn:
+                self._open_ns[name] = result.time
+            elif not result.provisional and (
+                result.window_start is not None or result.time <= now_ns + AHEAD_NS
+            ):
                 # One wrong date must not hide the results of its key until then.
                 self.times_ns[key] = max(result.time, self.times_ns.get(key, FIRST_NS))
-                if last_ns <= result.time:
-                    self.open_ns.pop(key, None)
-                elif first_ns <= result.time:
-                    self.open_ns[key] = result.time + 1, last_ns
+        if len(self._open_ns) > OPEN_MAX and (shown := self.provisional):
+            self.shown_ns, self._open_ns = shown[1:], {}
 
     def _trim(self) -> None:
         kept = newest_keys(self.times_ns)

@@ -8,7 +8,7 @@ Invariants:
 - Any other result that may have input of an earlier one is tainted. One that may be missing is a gap.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Taint
 from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
@@ -55,13 +56,14 @@ class _Cut(msgspec.Struct, omit_defaults=True):
     windows: list[tuple[str | None, int]] = []
     #: whether the earlier version had a result for all its input
     is_dense: bool = False
-    #: A result of any key that begins up to this time may have input of an earlier one.
+    #: If the keys have changed: a result that begins up to this time may have input of an earlier one.
     all_ns: int | None = None
-    #: The same for a key whose last result is not known.
+    #: The same for a key whose last result is not known. None unless the program has changed.
     others_ns: int | None = None
     #: by how much the input of a window may precede it, because an earlier stage has changed
     inner_ns: int = 0
-    #: If the rebuild may withhold results that the earlier version had not published: its `Holding.ns`.
+    #: If the rebuild may withhold results that the earlier version had not published: its `Holding.ns`,
+    #: or 1 if only the keys have changed.
     hold_ns: int = 0
     #: by full key: the time of the last of those so far
     withheld_ns: dict[str | None, int] = {}
@@ -90,6 +92,10 @@ _SHAPES_RECORD: Final = VersionedCodec(
 def _digest(key: str | None) -> bytes:
     device, own = split_key(key)
     return digest_of(own if device is None else (device, own))
+
+
+def _is_reshaped(old: OutputShape, new: OutputShape) -> bool:
+    return (old.holding.timing, old.keys) != (new.holding.timing, new.keys)
 
 
 class VersionCuts:
@@ -139,7 +145,7 @@ class VersionCuts:
         """The outputs whose results have other input or other times than in the last checkpoint."""
         shapes = self._spec.shapes.items()
         before = ((address, own, self._before.get(address, own)) for address, own in shapes)
-        return [address for address, new, old in before if (old.holding, old.keys) != (new.holding, new.keys)]
+        return [address for address, new, old in before if _is_reshaped(old, new)]
 
     def held_ns(self, address: str) -> int:
         """Return the `Holding.ns` of an output in the last checkpoint, or 0."""
@@ -161,33 +167,48 @@ class VersionCuts:
         """Whether only a replay finds the results of the input that the earlier version has held."""
         return any(cut.hold_ns for cut in self._cuts.values())
 
-    def follow(self, graph: Graph, output: Route[Any], last: LastResults, first_ns: int | None) -> None:
+    def follow(
+        self, graph: Graph, output: Route[Any], last: LastResults, first_ns: int | None, *, is_edited: bool
+    ) -> None:
         """Let the results on an output follow those of the earlier version.
 
         :param first_ns: from this time on, that version had all input of this one. None if it had not
+        :param is_edited: whether it was another program
         """
         address = output.address
         is_window = address in self._spec.widths_ns
-        closes_later = is_widened(self._widths_ns.get(address, 0), self._spec.widths_ns.get(address, 0))
+        closes_later = self._closes_later(address)
         self._last_ns[address] = {_digest(key): ns for key, ns in last.times_ns.items()}
         cut = _Cut()
         if format_level_of(graph) >= CORRECTIONS_LEVEL:
             self._cuts[address] = cut
             cut.windows = list(cut_windows(graph, output, last.times_ns).items()) if is_window else []
-        if address in self.reshaped:
-            old = self._before[address]
-            new = self._spec.shapes[address]
-            cut.others_ns = last.others_ns
-            cut.all_ns = last.newest_ns if old.keys != new.keys and new.is_disjoint else None
-            cut.inner_ns = max(old.inner.ns, new.inner.ns) if old.inner != new.inner else 0
-            cut.hold_ns = old.holding.ns if old.holding != new.holding and not closes_later else 0
-            cut.is_dense = bool(old.holding.ns) and not old.selects
+        new = self._spec.shapes[address]
+        if (old := self._before.get(address)) is not None and (is_edited or _is_reshaped(old, new)):
+            cut.others_ns = last.others_ns if _is_reshaped(old, new) else FIRST_NS
+            cut.all_ns = last.newest_ns if old.keys != new.keys else None
+            cut.inner_ns = max(old.inner.ns, new.inner.ns) if old.inner.timing != new.inner.timing else 0
+            if old.holding.timing != new.holding.timing and not closes_later:
+                cut.hold_ns = old.holding.ns
+            elif old.keys != new.keys:
+                cut.hold_ns = min(1, old.holding.ns)
+            cut.is_dense = not old.selects
             first_ns = first_ns if cut.is_dense and old.keys == new.keys else None
         if (is_window or cut.is_dense) and not closes_later:
             is_known = cut.is_dense and first_ns is not None
             since_ns = max(first_ns or 0, last.others_ns + 1) if is_known else LAST_NS
             self.continued[address] = min(last.newest_ns + 1, since_ns)
         self._changed()
+
+    def _closes_later(self, address: str) -> bool:
+        """Return whether the earlier version had finished all input of the windows that a rebuild closes."""
+        before_ns, after_ns = self._widths_ns.get(address, 0), self._spec.widths_ns.get(address, 0)
+        if not is_widened(before_ns, after_ns) or (old := self._before.get(address)) is None:
+            return is_widened(before_ns, after_ns)
+        new = self._spec.shapes[address]
+        waits_as_long = old.holding.ns - before_ns <= new.holding.ns - after_ns or new.holding.ns == LAST_NS
+        has_same_input = (old.inner.timing, old.keys) == (new.inner.timing, new.keys)
+        return old.is_disjoint and new.is_disjoint and has_same_input and waits_as_long
 
     def remove(self, results: Range) -> None:
         """Record that a rewind replaces some results."""
@@ -233,14 +254,31 @@ class VersionCuts:
         if omitted and cut.withheld_ns:
             cut.withheld_ns = newest_keys(cut.withheld_ns)
             self._changed()
-        if not tainted:
-            return output, omitted
+        return self._tainted(output, tainted), omitted
+
+    def of_repair(self, output: OutputBatch) -> OutputBatch:
+        """Return the results of a repair with the taints that they would have had from the live graph."""
+        address = output.address
+        cut = self._cuts.get(address) or _Cut()
+        if cut.others_ns is None or not self._is_near(output, cut, None):
+            return output
+        times_ns = self._last_ns.get(address, {})
+        tainted = [
+            event
+            for event in batch_events(self._outputs[address], output.meta, None, bytes(8), bytes(8), ())
+            if not (event.provisional or event.replaces or Taint.STATE_PARTIAL in event.taints)
+            and _may_overlap(event, cut, self._spec.shapes[address], times_ns.get(digest_of(event.full_key)))
+        ]
+        return self._tainted(output, tainted)
+
+    def _tainted(self, output: OutputBatch, results: Sequence[Event[Any]]) -> OutputBatch:
+        if not results:
+            return output
+        route = self._outputs[output.address]
         self.doubts += (
-            Doubt(route, Range(Keys("key", key_text(own)), *span_of(own)), False) for own in tainted
+            Doubt(route, Range(Keys("key", key_text(own)), *span_of(own)), False) for own in results
         )
-        return replace(
-            output, meta=hold_back_batch(output.meta, set(), {own.seq for own in tainted})
-        ), omitted
+        return replace(output, meta=hold_back_batch(output.meta, set(), {own.seq for own in results}))
 
     def _is_near(self, output: OutputBatch, cut: _Cut, since_ns: int | None) -> bool:
         """Return whether a cut may concern a batch. One that is withheld anyway is read only for gaps."""
@@ -261,11 +299,16 @@ class VersionCuts:
     def _missing(self, graph: Graph, address: str, cut: _Cut, now_ns: int) -> Iterator[Doubt]:
         route = self._outputs[address]
         final = FinalTimes(*final_times(graph, route, ALL_KEYS))
+        times_ns = self._last_ns.get(address, {})
+        slowest_ns = min(times_ns.values(), default=0), final.least_of(ALL_KEYS)
         for key, until_ns in cut.withheld_ns.items():
-            last_ns = self._last_ns.get(address, {}).get(_digest(key), 0)
-            since_ns = max(last_ns, min(final.of(key), now_ns) - cut.hold_ns) + 1
-            if since_ns <= until_ns:
-                yield Doubt(route, Range(Keys("key", key), since_ns, until_ns), True)
+            own_ns = times_ns.get(_digest(key), 0), final.of(key)
+            reached_ns, final_ns = own_ns if cut.all_ns is None else slowest_ns
+            if self._spec.shapes[address].has_window:
+                # Only a window waits for all origins, as the earlier stages may have done.
+                reached_ns = max(reached_ns, min(final_ns, now_ns) - cut.hold_ns + 1)
+            if reached_ns < until_ns:
+                yield Doubt(route, Range(Keys("key", key), reached_ns + 1, until_ns), True)
 
 
 def _may_overlap(result: Event[Any], cut: _Cut, shape: OutputShape, last_ns: int | None) -> bool:
