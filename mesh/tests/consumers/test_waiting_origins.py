@@ -166,3 +166,27 @@ async def test_a_left_join_reports_an_input_that_has_never_had_an_event(
         await drive(mesh, 1, truck)
     assert not await warnings(mesh)
     assert await office.history(TOTALS)
+
+
+@pytest.mark.slow
+async def test_a_rebuild_blames_no_truck_whose_events_it_has_yet_to_replay(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+
+    def slowly(litres: float) -> float:
+        time.sleep(1)
+        return litres
+
+    async def slow_office(node: mf.Node, stop: asyncio.Event) -> None:
+        fleet = node.pipe(FUEL).map(slowly).key_by(lambda _: "fleet")
+        fleet.tumbling_window("4s", aggregate=mf.sum_(), idle="3s").into(TOTALS, name="total")
+
+    _, first, second = await mesh.start(office_app, "truck-1", "truck-2")
+    await drive(mesh, 10, first, second)
+    await mesh.restart("office", slow_office)
+    for _ in range(3):
+        await mesh.advance("4s")
+        lines = (await mesh.status()).warnings
+        assert any("rebuilds its state" in line for line in lines)
+        assert not any("waiting for" in line for line in lines)

@@ -165,7 +165,7 @@ class Reporter:
         authorizer = GrantFilter(me, self._trust, viewer)
         sums = await self._sums_for(viewer, authorizer)
         voter = await self._voter_report(sender, authorizer, asked)
-        waiting = await self._consumer_runtime.waiting.problems(self._consumer_runtime.graphs())
+        waiting = await self._consumer_runtime.waiting.problems(self._consumer_runtime.current_graphs())
         members = await self._member_rows() if asked.members else []
         sees_grants = is_unfiltered or administers(self._trust.book, sender)
         files = list(own_files(me.context))

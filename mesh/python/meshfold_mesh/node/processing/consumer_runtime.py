@@ -167,6 +167,15 @@ class ConsumerRuntime:
         """Return the node's own graph, and then those of its tasks."""
         return [self._me.graph, *self.task_graphs().values()]
 
+    def current_graphs(self) -> list[Graph]:
+        """Return `graphs` without those that warn of a replay, in which every origin seems to be behind."""
+        tasks = (
+            graph
+            for name, graph in self.task_graphs().items()
+            if all(problem.subject != f"{name}: rewind" for problem in graph.problems.open())
+        )
+        return [self._me.graph, *tasks]
+
     def task_graphs(self) -> dict[str, Graph]:
         """Return the graphs of the pipelines and queues that this node runs, by `NAME/TASK`."""
         graphs = ((runner.definition.name.text, runner.graph) for runner in self.runners())
