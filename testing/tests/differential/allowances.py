@@ -233,7 +233,9 @@ def _repaired(output: Output) -> list[Span]:
 
 def _with_repairs(output: Output) -> list[Span]:
     """A task that is replaying or offline taints its results in an invalid range, and repairs them later."""
-    return [_EVERYWHERE] * bool(_repaired(output))
+    # Behind a route, running state repairs the order that the timers of several keys have mixed.
+    sorts_results = has_mixed_order(output.stages) and any(stage.by_time for stage in output.stages)
+    return [_EVERYWHERE] * (sorts_results or bool(_repaired(output)))
 
 
 def _late_and_lost(output: Output) -> list[Span]:
@@ -254,6 +256,17 @@ def _in_gap_of_other(output: Output) -> list[Span]:
     is_regrouped = any(stage.by == "device" for stage in output.stages) and bool(_late(output))
     is_unnamed = ((before and not has_devices) or is_regrouped) and output.is_repaired
     return [gap._replace(device=None) for gap in planned_gaps(output)] if is_unnamed else []
+
+
+def _stored_after_loss(output: Output) -> list[Span]:
+    """Return the results of the backlogs that other writers of a route upload after an event is lost."""
+    plan = output.plan
+    if output.is_repaired or plan.layout == "fleet" or plan.loss not in ("lose", *DISK_LOSSES):
+        return []
+    lost_s = min(gap.since_s for gap in gaps(plan))
+    outages = ((device, *plan.outage(device)) for device in plan.clocks if device != VICTIM)
+    spans = (Span(name, begin_s - plan.slack_s, end_s) for name, begin_s, end_s in outages if lost_s <= end_s)
+    return affected(plan, output.stages, (span for span in spans if span.since_s < inf))
 
 
 def _lost_unannounced(output: Output) -> list[Span]:
@@ -378,6 +391,12 @@ ALLOWANCES: Final = (
         "a repair cannot tell which keys a writer has behind a route or `key_by`, so its gap taints all",
         (Flaw.TAINTED,),
         _in_gap_of_other,
+    ),
+    Allowance(
+        "limit",
+        "unbounded state takes the order of the store, in which a lost event of any key precedes a backlog",
+        (Flaw.TAINTED,),
+        _stored_after_loss,
     ),
     Allowance(
         "limit",

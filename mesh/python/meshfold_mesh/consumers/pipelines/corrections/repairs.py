@@ -212,6 +212,13 @@ class Repairs:
                 if (keys := reach.keys_of(route, cause.keys)) is not None:
                     self._add_cause(address, cause._replace(keys=keys), producer, "input")
 
+    def invalidate_redriven(self, route: Route[Any], event: Event[Any]) -> None:
+        """Record a redrive. No stage can tell that its event belongs before the others with its time."""
+        for address, (_, reach) in self._outputs.items():
+            keys = reach.keys_of(route, Keys("key", key_text(event)))
+            if keys is not None and reach.outcome == "recomputed" and reach.combines:
+                self._add_cause(address, Range(keys, event.time, event.time), event.producer, "input")
+
     def invalidate_open(self, stored_ns: int, rebuilt: Container[str]) -> None:
         """Have the results recomputed that are not final yet, because a function was edited.
 

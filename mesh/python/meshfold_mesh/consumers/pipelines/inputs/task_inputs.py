@@ -680,7 +680,7 @@ class TaskInputs(ABC):
                 self._graph.task.add_dead_letter(redriven.event, redriven.description, TOO_LATE)
             self._graph.dead.remove([redriven.letter])
             if not self._graph.dead.find([redriven.event.id]):
-                self._graph.push_gap(redriven.event, is_filled=True)
+                self._graph.end_redrive(redriven.event)
         elif self._is_gap_item:
             self._graph.rebuild.pushed()
         elif self._is_unread_item:
