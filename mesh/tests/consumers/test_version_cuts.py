@@ -245,11 +245,15 @@ async def test_new_partitions_begin_a_wider_window_at_the_last_result(simulated_
     assert await windows(shop, books) == {(0, 60): 1, (60, 120): 2, (120, 300): 4}
 
 
-async def test_a_provisional_result_of_the_earlier_window_is_withdrawn(simulated_mesh: SimulatedMesh) -> None:
+@pytest.mark.parametrize("first", [lambda pipe: pipe, lambda pipe: pipe.take(9)], ids=["repaired", "tainted"])
+async def test_a_provisional_result_of_the_earlier_window_is_withdrawn(
+    simulated_mesh: SimulatedMesh, first: Stages
+) -> None:
     def version(width: str) -> App:
-        return app_of(
-            lambda node: node.pipe(SALES).tumbling_window(width, aggregate=mf.sum_(), idle="1s").into(MINUTES)
-        )
+        def declare(node: mf.Node) -> None:
+            first(node.pipe(SALES)).tumbling_window(width, aggregate=mf.sum_(), idle="1s").into(MINUTES)
+
+        return app_of(declare)
 
     shop = Shop(simulated_mesh)
     till, books = await simulated_mesh.start("till", ("books", version("1m")))

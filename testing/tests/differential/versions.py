@@ -164,11 +164,7 @@ class VersionComparison(Comparison):
                 self._due(row_of(own) for own in later if _PARTIAL in own.taints),
                 [*doubtful, *self._allowed(output, Flaw.TAINTED)],
             ),
-            (
-                Flaw.PROVISIONAL,
-                self._provisional(output.name) if is_repaired(new) else (),
-                self._allowed(output, Flaw.PROVISIONAL),
-            ),
+            (Flaw.PROVISIONAL, self._provisional(output.name), self._allowed(output, Flaw.PROVISIONAL)),
         ]
         for flaw, candidates, allowed in found:
             if wrong := self._outside(allowed, candidates):

@@ -324,8 +324,7 @@ class GraphDefinition(TaskDefinition):
             before_ns = saved_widths(checkpoints.state.parts).get(route.address, 0)
             if before_ns != (after_ns := self._spec.widths_ns.get(route.address, 0)):
                 graph.repairs.past.record_widths(route.address, before_ns, after_ns)
-            reach = graph.repairs.reach_of(route.address)
-            if (shown := last.provisional) and reach is not None and reach.outcome == "recomputed":
+            if (shown := last.provisional) and graph.repairs.reach_of(route.address) is not None:
                 # No window of this version may follow these provisional results.
                 graph.repairs.invalid.add(
                     Invalid(route.address, shown, shown.until_ns, b"", now_ns, is_loss=True), now_ns

@@ -404,9 +404,13 @@ async def _mark(plan: RepairPlan, store: Store) -> RepairOutcome:
     stored = await store.read_results(plan.output, selected)
     outcome.events += len(stored.events)
     for event in filter(_selector(ranges), stored.events):
-        is_final = reach.outcome == "recomputed" and event.time <= plan.final.of(key_text(event))
-        if not event.provisional or is_final:
+        is_final = event.time <= plan.final.of(key_text(event))
+        if not event.provisional or (is_final and reach.outcome == "recomputed"):
             _keep(plan, outcome, Change.marking(event), outcome.unknown)
+        elif plan.is_loss and reach.outcome == "marked" and event.window_start is not None:
+            # If the live graph passes its time without a final update, it is of an earlier version.
+            outcome.changes += [Change("withdrawal", event, event)] * is_final
+            outcome.held_ns = max(outcome.held_ns, FIRST_NS if is_final else event.time)
     if plan.states is not None:
         final_ns = plan.final.latest_ns if plan.final.latest_ns < LAST_NS else FIRST_NS
         # The later results get the taint of the state.
