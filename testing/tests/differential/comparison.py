@@ -114,7 +114,13 @@ class Comparison:
             for gap in self._outcome.gaps[name]
         ]
         events = self._outcome.stored[name]
-        last = {(event.producer, event.result_id): event for event in events if event.result_id is not None}
+        # The successor of a node is another producer, and continues its results.
+        is_replaced = bool(self._plan.edit and self._plan.edit.replaces_after)
+        last = {
+            (event.device if is_replaced else event.producer, event.result_id): event
+            for event in events
+            if event.result_id is not None
+        }
         found: dict[Flaw, Iterable[Row]] = {
             Flaw.MISSING: left - final,
             Flaw.WRONG: final - left,
