@@ -186,6 +186,7 @@ async def test_a_successor_continues_after_results_that_were_never_reported(
         return lambda pipe: pipe.tumbling_window(width, aggregate=mf.sum_(), idle="1s").key_by(mf.key)
 
     edits = {
+        "same": (sums("1m"), sums("1m")),
         "wider": (sums("1m"), sums("5m")),
         "regrouped": (regrouped("1m"), regrouped("5m")),
         "sessions": [
@@ -206,10 +207,28 @@ async def test_a_successor_continues_after_results_that_were_never_reported(
     await simulated_mesh.advance(10)
 
     assert await results(shop, books, output("wider"), device="north") == {59: 1, 299: 6}
+    assert await results(shop, books, output("same"), device="south") == {59: 8}
     assert await results(shop, books, output("sessions"), device="north") == {79: 1, 189: (7, "partial")}
     assert not [
         own for own in await books.history(output("regrouped")) if own.provisional and own.time < shop.at(900)
     ]
+
+
+async def test_an_edited_function_applies_to_input_that_is_dated_ahead(simulated_mesh: SimulatedMesh) -> None:
+    edits = {"ahead": [lambda pipe, n=n: sums("1m")(pipe.map(mf.value * n).key_by(mf.key)) for n in (1, 10)]}
+    shop = Shop(simulated_mesh)
+    shop.start_ns += 3 * 3600 * SECOND + 600 * SECOND
+    north, south, books = await simulated_mesh.start("north", "south", ("books", edited(0, edits)))
+    await shop.sell(south, (-5000, 0), route=FLEET.of("south"))
+    await shop.sell(north, (30, 1), route=FLEET.of("north"))
+
+    books = await simulated_mesh.restart(books, edited(1, edits))
+    await simulated_mesh.skip(4400)
+    await shop.sell(north, (100, 0), route=FLEET.of("north"))
+    await shop.sell(south, (100, 0), route=FLEET.of("south"))
+    await simulated_mesh.advance(5)
+
+    assert (await results(shop, books, output("ahead")))[59] == 10
 
 
 async def test_a_window_that_may_overlap_is_tainted_if_its_node_is_offline(

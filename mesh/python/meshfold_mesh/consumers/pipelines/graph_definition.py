@@ -20,7 +20,7 @@ from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
 from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import Invalid
-from meshfold_mesh.consumers.pipelines.corrections.repairs import Repairs
+from meshfold_mesh.consumers.pipelines.corrections.repairs import FUTURE_NS, Repairs
 from meshfold_mesh.consumers.pipelines.inputs.live_inputs import subscribe
 from meshfold_mesh.consumers.pipelines.inputs.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.inputs.task_inputs import TaskInputs
@@ -36,12 +36,13 @@ from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import is_widened
 from meshfold_mesh.consumers.pipelines.rebuild.state_loss import missing_input, require_no_loss
 from meshfold_mesh.consumers.pipelines.rebuild.version_cuts import VersionCuts
 from meshfold_mesh.consumers.pipelines.resumption import resumed_parts, summarize
+from meshfold_mesh.consumers.pipelines.running.checkpoint_store import CheckpointStore
 from meshfold_mesh.consumers.pipelines.running.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.running.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_header import TaskHeader
-from meshfold_mesh.consumers.ranges import FIRST_NS
+from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Range
 from meshfold_mesh.consumers.resume_point import TaskResumePoint
 from meshfold_mesh.consumers.runner import (
     NewOffset,
@@ -330,6 +331,36 @@ class GraphDefinition(TaskDefinition):
                     Invalid(route.address, shown, shown.until_ns, b"", now_ns, is_loss=True), now_ns
                 )
 
+    def _can_read(self, context: RunContext, checkpoints: Checkpoints, route: Route[Any]) -> bool:
+        """Return whether the start of a version may wait for the history of a route."""
+        inputs = (*self.inputs, *self.live_inputs)
+        has_own_input = any(own.local or own.addr.owner == context.me.name for own in inputs)
+        # Any other task would have nothing to do while it waits for its connection.
+        works_offline = checkpoints.is_local and has_own_input and not context.log.is_connected
+        return route.local or (context.log.reachable and not works_offline)
+
+    async def _find_ahead(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> None:
+        """Find the input of an edited function that is dated after its storage. Open windows hold it."""
+        offset = graph.offset.offset
+        has_windows = any(shape.holding.ns for shape in self._spec.shapes.values())
+        if offset is None or not (graph.is_edited and has_windows) or graph.replay.is_active:
+            return
+        stored_ns = graph.head.stored_ns
+        store = CheckpointStore(context, graph, offset, LAST_NS)
+        others = {*self._spec.table_inputs, *graph.replay.new_inputs}
+        for route in (own for own in self.inputs if own not in others):
+            if stored_ns and self._can_read(context, checkpoints, route):
+                try:
+                    async with asyncio.timeout(QUERY_S):
+                        read = await store.read_input(
+                            route, Range(ALL_KEYS, stored_ns + 1, stored_ns + FUTURE_NS)
+                        )
+                except (GrantDenied, TimeoutError) as error:
+                    _log.warning("%s cannot read its newest input again: %r", self.name.text, error)
+                else:
+                    times_ns = (event.time for event in read.events)
+                    graph.repairs.ahead_ns = max([graph.repairs.ahead_ns, *times_ns])
+
     async def _last_results(
         self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph, route: Route[Any]
     ) -> LastResults:
@@ -346,11 +377,7 @@ class GraphDefinition(TaskDefinition):
         newest_ns = now_ns if newest_ns is None else newest_ns
         if not route.has_history:
             return LastResults(newest_ns)
-        inputs = (*self.inputs, *self.live_inputs)
-        has_own_input = any(own.local or own.addr.owner == context.me.name for own in inputs)
-        # Any other task would have nothing to do while it waits for its connection.
-        works_offline = checkpoints.is_local and has_own_input and not context.log.is_connected
-        if route.local or (context.log.reachable and not works_offline):
+        if self._can_read(context, checkpoints, route):
             producers = task_producers(context, self.inputs, checkpoints.producer_id)
             try:
                 async with asyncio.timeout(QUERY_S):
@@ -390,6 +417,7 @@ class GraphDefinition(TaskDefinition):
 
     async def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:
         await self._prepare_rebuild(context, checkpoints, graph)
+        await self._find_ahead(context, checkpoints, graph)
         spec = self._spec
         head = graph.head
         seeker = None if head.has_offset or spec.start is None else Seeker.of(spec.start)

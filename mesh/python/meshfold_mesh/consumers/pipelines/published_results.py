@@ -104,7 +104,7 @@ class PublishedResults:
         is_withheld = rewind is not None and rewind.is_silent and output.address not in rewind.continued
         if self.repeats is None or is_withheld:
             return set()
-        return self.repeats.repeats_in(output, self._commands.gaps)
+        return self.repeats.repeats_in(output, self._commands.gaps, has_cut=self.cuts.has(output.address))
 
     def _outside_of_rewind(self, output: OutputBatch) -> set[int]:
         rewound = self._rewound

@@ -57,7 +57,7 @@ from meshfold_native import (
     withhold_times,
 )
 
-__all__ = ("Repairs",)
+__all__ = ("FUTURE_NS", "Repairs")
 
 _PART: Final = "repairs"
 #: The events that one repair should read, and the result time that the first one covers.
@@ -113,6 +113,8 @@ class Repairs:
         self.is_rebuilding = False
         #: the time from which a rewind compares the results of its replay, if this run is one
         self.rewound_ns: int | None = None
+        #: after an edit: the time of the newest input of the state, if that is later than its storage
+        self.ahead_ns = 0
         #: the producers of the erasures that the inputs have had since the last `collect`
         self.erasers: set[bytes] = set()
         self._spans_ns: dict[str, int] = {}
@@ -233,7 +235,7 @@ class Repairs:
                 self.past.state_ns = max(self.past.state_ns, stored_ns)
             final = self._final(address, ALL_KEYS)
             since_ns = max(final.least_of(ALL_KEYS), self.past.oldest_ns() - 1, self.past.start_ns) + 1
-            cause_ns = max(stored_ns, min(final.latest_ns + 1, now_ns + FUTURE_NS))
+            cause_ns = max(stored_ns, self.ahead_ns, min(final.latest_ns + 1, now_ns + FUTURE_NS))
             results = reach.affected(Range(ALL_KEYS, cause_ns, cause_ns), at_input=False)
             if since_ns <= results.until_ns:
                 results = results._replace(since_ns=since_ns)

@@ -41,7 +41,7 @@ class LastResults:
         self.times_ns: dict[str | None, int] = {}
         #: The other keys may have had results up to this time.
         self.others_ns = others_ns
-        #: the times of the results that are still provisional, by full key and `result_id`
+        #: the times of the results that are still provisional, by device and `result_id`
         self._open_ns: dict[tuple[str | None, object], int] = {}
         #: Further ones may be among these times.
         self.shown_ns: tuple[int, ...] = ()
@@ -99,7 +99,7 @@ class LastResults:
         for result in results:
             key = key_text(result)
             # Behind a `key_by`, the results of one key do not become final in the order of their times.
-            name = key, result.time if result.result_id is None else result.result_id
+            name = result.device, (key, result.time) if result.result_id is None else result.result_id
             self._open_ns.pop(name, None)
             if result.provisional and not result.withdrawn:
                 self._open_ns[name] = result.time

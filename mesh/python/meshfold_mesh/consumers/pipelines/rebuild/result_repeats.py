@@ -187,14 +187,18 @@ class ResultRepeats:
     def _report(self, output: str) -> Report:
         return self._reports.setdefault(output, Report())
 
-    def repeats_in(self, output: OutputBatch, records: GapRecords) -> set[int]:
-        """Return the numbers of the results that are stored, and record the gap of those that may be."""
+    def repeats_in(self, output: OutputBatch, records: GapRecords, *, has_cut: bool) -> set[int]:
+        """Return the numbers of the results that are stored, and record the gap of those that may be.
+
+        :param has_cut: whether `VersionCuts` has compared the keys with those of a predecessor
+        """
         earlier = self._earlier.get(output.address)
         if earlier is None or not earlier.until_ns:
             return set()
         if not runs_since(output.meta, -END_OF_TIME_NS, earlier.until_ns + AHEAD_NS):
             return set()
         stored = earlier.stored
+        may_rename = not has_cut or earlier.restore is not None
         repeats: set[int] = set()
         doubtful: list[int] = []
         for event in batch_events(
@@ -213,7 +217,7 @@ class ResultRepeats:
                     records.add_kept(event.route.text, event.device or "", span_of(event), now_ns, "closed")
             elif not event.provisional and (
                 stored.may_have(event.full_key, event.time)
-                or stored.may_have_renamed(event.full_key, event.time)
+                or (may_rename and stored.may_have_renamed(event.full_key, event.time))
                 if stored
                 else event.time <= earlier.until_ns
             ):

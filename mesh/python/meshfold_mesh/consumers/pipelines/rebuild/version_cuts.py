@@ -219,6 +219,10 @@ class VersionCuts:
             self._cuts = {address: _Cut(cut.windows) for address, cut in self._cuts.items() if cut.windows}
         self._changed()
 
+    def has(self, address: str) -> bool:
+        """Return whether an output has a cut."""
+        return address in self._cuts
+
     def is_by_key(self, address: str) -> bool:
         """Return whether the last result of a key on an output shows how far that has come."""
         is_dense = address in self._cuts and self._cuts[address].is_dense
