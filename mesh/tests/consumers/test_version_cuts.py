@@ -1,6 +1,7 @@
 """Around the deploy of another window, each result is right, tainted, or in a gap."""
 
 import operator
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -215,20 +216,19 @@ async def test_a_successor_continues_after_results_that_were_never_reported(
 
 
 async def test_an_edited_function_applies_to_input_that_is_dated_ahead(simulated_mesh: SimulatedMesh) -> None:
-    edits = {"ahead": [lambda pipe, n=n: sums("1m")(pipe.map(mf.value * n).key_by(mf.key)) for n in (1, 10)]}
+    edits = {"ahead": [lambda pipe, n=n: sums("5s")(pipe.map(mf.value * n)).key_by(mf.key) for n in (1, 10)]}
     shop = Shop(simulated_mesh)
-    shop.start_ns += 3 * 3600 * SECOND + 600 * SECOND
     north, south, books = await simulated_mesh.start("north", "south", ("books", edited(0, edits)))
-    await shop.sell(south, (-5000, 0), route=FLEET.of("south"))
-    await shop.sell(north, (30, 1), route=FLEET.of("north"))
+    shop.start_ns = time.time_ns() // (5 * SECOND) * 5 * SECOND
+    await shop.sell(south, (0, 0), route=FLEET.of("south"), key="rum")
+    await shop.sell(north, (0, 0), (46, 1), route=FLEET.of("north"))
 
     books = await simulated_mesh.restart(books, edited(1, edits))
-    await simulated_mesh.skip(4400)
-    await shop.sell(north, (100, 0), route=FLEET.of("north"))
-    await shop.sell(south, (100, 0), route=FLEET.of("south"))
-    await simulated_mesh.advance(5)
+    await simulated_mesh.advance(45)
+    await shop.sell(north, (55, 0), route=FLEET.of("north"))
+    await shop.sell(south, (55, 0), route=FLEET.of("south"), key="rum")
 
-    assert (await results(shop, books, output("ahead")))[59] == 10
+    assert await results(shop, books, output("ahead")) == {4: 0, 49: 10}
 
 
 async def test_a_window_that_may_overlap_is_tainted_if_its_node_is_offline(
