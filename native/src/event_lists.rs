@@ -308,6 +308,16 @@ pub(crate) fn with_payload(event: &Event, r: Py<RouteBase>, payload: &[u8]) -> E
     Event::new(Arc::new(inner), r)
 }
 
+/// Return a result of `r` with another event time, for `publish_revisions`.
+#[pyfunction]
+pub(crate) fn with_time(event: &Event, r: Py<RouteBase>, time_ns: i64) -> Event {
+    let inner = Inner {
+        time: time_ns,
+        ..event.inner.clone()
+    };
+    Event::new(Arc::new(inner), r)
+}
+
 /// Add a guard to each event in the metadata section of a batch, unless the event has 64 already.
 #[pyfunction]
 pub(crate) fn guard_batch(py: Python<'_>, meta: &[u8], guard: &str) -> PyResult<Vec<u8>> {

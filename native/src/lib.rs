@@ -112,6 +112,7 @@ mod meshfold_native {
     use crate::event_lists::{
         batch_events, clear_recomputed, expression_keys, guard_batch, join_batches, mark_unproven,
         pack_events, push_events, slice_batch, split_by_key, unpack_events, with_payload,
+        with_time,
     };
     #[pymodule_export]
     use crate::event_time::{

@@ -26,10 +26,11 @@ fn full_keys(keys: Vec<Option<String>>) -> impl Iterator<Item = FullKey> {
     keys.into_iter().map(|key| key.map(Into::into))
 }
 
-/// Say that no repair can read the input which was stored up to a time.
+/// Say that no repair can read the input which was stored up to a time, and whether an edit is the reason.
 #[pyfunction]
-pub(crate) fn set_repair_edge(graph: &GraphBase, stored_ns: i64) {
-    graph.state().engine.set_repair_edge(stored_ns);
+#[pyo3(signature = (graph, stored_ns, *, is_edit))]
+pub(crate) fn set_repair_edge(graph: &GraphBase, stored_ns: i64, is_edit: bool) {
+    graph.state().engine.set_repair_edge(stored_ns, is_edit);
 }
 
 /// Return whether several writers have sent a stage items of one key at about the same time. None before its first item.

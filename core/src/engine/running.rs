@@ -19,9 +19,9 @@ impl Engine {
         self.nodes.get_mut(&id)?.operator(stage)?.running()
     }
 
-    /// Say that no repair can read the input which was stored up to a time.
-    pub fn set_repair_edge(&mut self, stored: i64) {
-        self.out.repair_edge = Some(stored);
+    /// Say that no repair can read the input which was stored up to a time, and whether an edit is the reason.
+    pub fn set_repair_edge(&mut self, stored: i64, is_edit: bool) {
+        (self.out.repair_edge, self.out.is_edge_of_edit) = (Some(stored), is_edit);
     }
 
     /// See `Running::has_mixed_writers`.

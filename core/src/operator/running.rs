@@ -223,6 +223,11 @@ impl Running {
                     return;
                 }
             }
+            Place::AcrossEdit if self.signal.has_repairs() => {
+                let (scope, root) = (Scope::Key(item.key.clone()), item.origin.id.producer);
+                (self.signal).invalidate(Cause::Late, scope, (item.time, item.time), root, out);
+                item.mark(ORDER_POSSIBLY_OUT_OF_ORDER);
+            }
             _ if self.signal.repaired == Repaired::Off => {}
             _ => item.mark(ORDER_POSSIBLY_OUT_OF_ORDER),
         }

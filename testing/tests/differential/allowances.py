@@ -167,7 +167,8 @@ def _interleaved(plan: Plan) -> Iterator[Span]:
 
 
 def _in_order_of_arrival(output: Output) -> list[Span]:
-    missed = [] if output.is_repaired else _too_early(output)
+    backlog = _gaps_of("overstay")(output)
+    missed = [] if output.is_repaired else [*_too_early(output), *backlog]
     if all(stage.by_time for stage in output.stages if stage.kind in RUNNING):
         return missed
     if has_mixed_order(output.stages):
@@ -267,6 +268,11 @@ def _stored_after_loss(output: Output) -> list[Span]:
     outages = ((device, *plan.outage(device)) for device in plan.clocks if device != VICTIM)
     spans = (Span(name, begin_s - plan.slack_s, end_s) for name, begin_s, end_s in outages if lost_s <= end_s)
     return affected(plan, output.stages, (span for span in spans if span.since_s < inf))
+
+
+def _redriven_upstream(output: Output) -> list[Span]:
+    is_behind = len(output.chain) > 1 and output.plan.is_redriven and not output.is_repaired
+    return _behind_gaps(output) if is_behind else []
 
 
 def _lost_unannounced(output: Output) -> list[Span]:
@@ -397,6 +403,12 @@ ALLOWANCES: Final = (
         "unbounded state takes the order of the store, in which a lost event of any key precedes a backlog",
         (Flaw.TAINTED,),
         _stored_after_loss,
+    ),
+    Allowance(
+        "limit",
+        "and in which the result of a redriven event is later than in the oracle",
+        (Flaw.NO_GAP, Flaw.NO_TAINT, Flaw.NOT_EARLY),
+        _redriven_upstream,
     ),
     Allowance(
         "limit",

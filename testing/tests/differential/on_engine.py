@@ -334,7 +334,8 @@ class Task:
             for event in (own for own in entry.events if own.value == INVALID and self._is_own(own)):
                 push_events(self._graph, entry.route, [event])
                 self._push_gap(entry, event, "dead_letter", is_filled=True)
-                self._repairs.invalidate_redriven(entry.given, event)
+                if not self._repairs.invalidate_redriven(entry.given, event):
+                    self._push_gap(entry, event, "late")
         self.commit()
 
     def _push_gap(self, entry: Entry, event: mf.Event[float], cause: str, *, is_filled: bool = False) -> None:

@@ -46,6 +46,8 @@ pub(super) enum Place {
     Late,
     /// The same, but none can.
     OutOfOrder,
+    /// None can, because the state has begun before an edit. The later results are tainted instead.
+    AcrossEdit,
 }
 
 /// What a repair needs to know of a key.
@@ -312,6 +314,11 @@ impl Heads {
         }
         if is_repairable {
             Place::Late
+        } else if !has_wrong_clock
+            && out.is_edge_of_edit
+            && Some(self.stored_of(&before)) <= out.repair_edge
+        {
+            Place::AcrossEdit
         } else {
             Place::OutOfOrder
         }

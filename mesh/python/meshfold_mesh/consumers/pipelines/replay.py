@@ -44,6 +44,9 @@ class Replay:
         }
         self.unread_inputs: Final = {route for route in self.new_inputs if route.address not in head.numbers}
         head.is_replaying |= bool(self.new_inputs) or not head.has_offset
+        self.has_removed_input: Final = not {route.address for route in spec.inputs}.issuperset(head.inputs)
+        if self.has_removed_input:
+            head.epoch_seed = now_ns.to_bytes(8)
         #: The offset up to which a rebuild replays, if that includes the new inputs.
         self.extended_offset: ReaderOffset | None = None
         #: The results that this run changes, if it is the rewind of an operator.

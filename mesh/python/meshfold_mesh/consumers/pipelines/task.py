@@ -255,6 +255,8 @@ class TaskContext:
     is_shreddable: Callable[[Route[Any]], bool] = lambda route: False
     #: see `VersionCuts.apply`
     cut_windows: Callable[[Graph], object] = bool
+    #: whether the previous version had an input that this one lacks
+    has_removed_input: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -149,6 +149,7 @@ class TaskGraph:
                 self.replay.unread_inputs,
                 is_shreddable,
                 self.results.cuts.apply,
+                self.replay.has_removed_input,
             )
         )
         # While it replays, readers still have to wait for the origins of its earlier state.
@@ -311,7 +312,8 @@ class TaskGraph:
     def end_redrive(self, event: Event[Any]) -> None:
         """Record that the graph has taken the event of a dead letter."""
         self.push_gap(event, is_filled=True)
-        self.repairs.invalidate_redriven(self._inputs.given(event.route), event)
+        if not self.repairs.invalidate_redriven(self._inputs.given(event.route), event):
+            self.push_gap(event, cause="late")
 
     def push_gap(self, event: Event[Any], *, cause: str = "dead_letter", is_filled: bool = False) -> None:
         """Tell the stages that they lack an event, or no longer do."""

@@ -62,7 +62,7 @@ class TaskHeader(msgspec.Struct, array_like=True):
     recomputed_ns: int = NEVER
     #: See `TaskProgress`.
     is_recomputing: bool = False
-    #: It changes at the end of a rewind or a rebuild, when the task knows all origins that it still has.
+    #: It changes when an input is removed, and at the end of a replay. The task then reports all its origins.
     epoch_seed: bytes = b""
     #: Whether it has to know the times of its unread input, and the routes for which its results wait.
     is_replaying: bool = False

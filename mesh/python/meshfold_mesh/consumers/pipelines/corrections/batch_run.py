@@ -85,6 +85,8 @@ class BatchRun:
         self._is_slow = False
         self._routes: list[Route[Any]] = []
         self.results: Final[list[Event[Any]]] = []
+        #: if they are states: the last result of each full key before those
+        self.opening: Final[dict[str | None, Event[Any]]] = {}
         #: once it has finished: the full keys that have had further results
         self.later_keys: Final[set[str | None]] = set()
         self._has_finished = False
@@ -126,6 +128,8 @@ class BatchRun:
         self.newest_ns = max(self.newest_ns, result.time)
         if self._wanted.has(key_text(result), result.time):
             self.results.append(result)
+        elif result.time < self._wanted.since_ns and self.reach.emits_states:
+            self.opening[key_text(result)] = result
 
     def close(self) -> None:
         """Close the graph."""

@@ -14,8 +14,9 @@ from meshfold_core.model.event import Event
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change, has_same_value
 from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import SHARED_READ_MIN
 from meshfold_mesh.consumers.ranges import Keys, Range, key_text
+from meshfold_native import with_time
 
-__all__ = ("Present", "as_past", "last_by_key", "last_stored", "with_present")
+__all__ = ("Present", "as_past", "continuation", "last_by_key", "last_stored", "with_present")
 
 #: The search for a last result begins with so much time, which grows by a factor.
 _SPAN_NS: Final = 60 * 10**9
@@ -49,6 +50,19 @@ class Present(NamedTuple):
 def as_past(change: Change) -> Change:
     """Return a change that only those readers get which have asked for corrections."""
     return change._replace(kind="overlap") if change.kind == "addition" else change
+
+
+def continuation(state: Event[Any], stored: Event[Any] | None, open_ns: int) -> Change | None:
+    """Return the result that gives readers a state, if the last stored one has another and has to stay.
+
+    It is tainted, because the state has begun before its time.
+
+    :param open_ns: the first time at which a result may be added
+    """
+    if stored is not None and has_same_value(stored, state):
+        return None
+    time_ns = max(open_ns, state.time, open_ns if stored is None else stored.time + 1)
+    return Change("addition", with_time(state, state.route, time_ns), is_marked=True)
 
 
 def last_by_key(events: Iterable[Event[Any]]) -> _Last:

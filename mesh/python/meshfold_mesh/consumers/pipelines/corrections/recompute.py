@@ -64,6 +64,8 @@ class Recomputed(NamedTuple):
     needed_since_of: dict[Route[Any], int]
     #: returns the last result of some keys that the input up to a time affects, as far as the run shows
     end_of: Callable[[int, Keys], int]
+    #: see `BatchRun`
+    opening: dict[str | None, Event[Any]]
     #: for each stage in `Reach.running`, if the repair has `RunningStates`
     states: Sequence[RecomputedState] = ()
     #: for each stage in `Reach.steps`, what the live graph must know of the run
@@ -286,6 +288,7 @@ class _Recomputation:
             frozenset(keys.text for keys in unsettled) if is_by_key else None,
             since_of,
             partial(extent.end, needs=needs),
+            run.opening,
             [
                 RecomputedState(
                     dict.fromkeys(extent.restorable(step, needs), run),

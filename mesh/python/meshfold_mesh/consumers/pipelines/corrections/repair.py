@@ -25,6 +25,7 @@ from meshfold_mesh.consumers.pipelines.corrections.past import Past
 from meshfold_mesh.consumers.pipelines.corrections.present import (
     Present,
     as_past,
+    continuation,
     last_by_key,
     last_stored,
     with_present,
@@ -302,7 +303,7 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     if plan.states is not None and plan.reach.emits_states and not plan.is_erasure:
         kept = (event for event in stored.events if not is_due(event))
         after = last_by_key([*kept, *filter(is_due, recomputed.results)])
-        await _find_present(plan, store, outcome, recomputed.covered, stored.events, after)
+        await _find_present(plan, store, outcome, recomputed, stored.events, after)
     is_whole = not (outcome.may_return or inputs.expired - plan.wiring.table_inputs)
     updates = _updates(plan, stored, recomputed, lambda own: is_invalid(own) and not is_due(own))
     outcome.changes += updates if is_whole else ()
@@ -366,30 +367,55 @@ async def _find_present(
     plan: RepairPlan,
     store: Store,
     outcome: RepairOutcome,
-    covered: Range,
+    recomputed: Recomputed,
     stored: Sequence[Event[Any]],
     after: dict[str | None, Event[Any]],
 ) -> None:
-    """:param after: the last results in `covered`, with the changes"""
+    """:param after: the last results in the recomputed range, as they should be"""
     assert plan.states is not None
+    covered = recomputed.covered
+    open_ns = max(plan.closed_ns, plan.kept_ns)
 
     async def read(selected: Range) -> list[Event[Any]]:
         return (await store.read_results(plan.output, selected)).events
 
     left = {key_text(own.event) for own in outcome.unknown}
-    keys = {*(key_text(own.event) for own in outcome.changes), *plan.unsent} - left
+    # The state of an alarm may now come from results that have to stay as they are.
+    states = recomputed.opening | after if open_ns > FIRST_NS else {}
+    states = {key: states[key] for key in _with_new_state(plan, outcome, states)}
+    keys = {*(key_text(own.event) for own in outcome.changes), *plan.unsent, *states} - left
     later = await last_stored(read, Range(covered.keys, covered.until_ns + 1, plan.states.last_ns), keys)
     before = last_by_key(stored) | later
     span = Range(covered.keys, plan.states.first_ns, covered.since_ns - 1)
-    earlier = await last_stored(read, span, keys - (before.keys() & (after | later).keys()))
+    known = before.keys() & (after.keys() - states.keys() | later.keys())
+    earlier = await last_stored(read, span, keys - known)
+    withdrawn = {own.event.id for own in outcome.changes if own.kind == "withdrawal"}
+    staying = earlier | last_by_key(event for event in stored if event.id not in withdrawn)
+    for key in [key for key in states if key in keys and key not in later]:
+        if (key not in after or after[key].time < open_ns) and (
+            change := continuation(states[key], staying.get(key), open_ns)
+        ):
+            outcome.changes.append(change)
+            after[key] = change.event
     changed = {id(own.event) for own in outcome.changes}
     current = {(key_text(event), event.time): event for event in stored}
     after = {
         key: event if id(event) in changed else current.get((key, event.time), event)
         for key, event in (earlier | after | later).items()
-        if key in keys and event.time >= max(plan.closed_ns, plan.kept_ns)
+        if key in keys and event.time >= open_ns
     }
     outcome.changes, outcome.present = with_present(outcome.changes, earlier | before, after, plan.unsent)
+
+
+def _with_new_state(plan: RepairPlan, outcome: RepairOutcome, keys: Iterable[str | None]) -> list[str | None]:
+    """Return those of some full keys whose state only their last values decide, and the repair changes."""
+    step = plan.reach.running[-1]
+    if step.accumulates or not outcome.states:
+        return []
+    restored = (plan.reach.keys_from(step, Keys("key", key)) for key in outcome.states[-1].runs)
+    changed = {own.text for own in restored if own.scope == "key"}
+    changed.update(key_text(own.event) for own in outcome.changes if not own.is_marking)
+    return [key for key in keys if key in changed or key in plan.unsent]
 
 
 async def _mark(plan: RepairPlan, store: Store) -> RepairOutcome:
@@ -406,7 +432,8 @@ async def _mark(plan: RepairPlan, store: Store) -> RepairOutcome:
     for event in filter(_selector(ranges), stored.events):
         is_final = event.time <= plan.final.of(key_text(event))
         if not event.provisional or (is_final and reach.outcome == "recomputed"):
-            _keep(plan, outcome, Change.marking(event), outcome.unknown)
+            is_kept = event.time < plan.kept_ns
+            _keep(plan, outcome, Change.marking(event), outcome.kept if is_kept else outcome.unknown)
         elif plan.is_loss and reach.outcome == "marked" and event.window_start is not None:
             # If the live graph passes its time without a final update, it is of an earlier version.
             outcome.changes += [Change("withdrawal", event, event)] * is_final

@@ -126,6 +126,8 @@ class Repairs:
         self._overtaken: dict[str | None, int] = {}
         #: the shortest retention of its inputs, if it has running state
         self._retention_ns: int | None = None
+        #: whether an edit limits the repairs of such a state, before that retention does
+        self._is_edge_of_edit = False
         #: whether several writers share the keys of a running state, or may do so
         self.expects_jitter = False
         #: whether a progress report has overtaken a result that is awaited
@@ -197,7 +199,9 @@ class Repairs:
 
     def _check_running(self) -> None:
         if self._retention_ns is not None:
-            set_repair_edge(self._graph, max(self.past.state_ns, self._now_ns() - self._retention_ns))
+            edge_ns = max(self.past.state_ns, self._now_ns() - self._retention_ns)
+            self._is_edge_of_edit = edge_ns == self.past.state_ns and self.past.kept_ns > FIRST_NS
+            set_repair_edge(self._graph, edge_ns, is_edit=self._is_edge_of_edit)
             self.expects_jitter = any(
                 reach.mixes_keys if (known := has_mixed_writers(self._graph, step.place)) is None else known
                 for _, reach in self._outputs.values()
@@ -214,12 +218,16 @@ class Repairs:
                 if (keys := reach.keys_of(route, cause.keys)) is not None:
                     self._add_cause(address, cause._replace(keys=keys), producer, "input")
 
-    def invalidate_redriven(self, route: Route[Any], event: Event[Any]) -> None:
-        """Record a redrive. No stage can tell that its event belongs before the others with its time."""
+    def invalidate_redriven(self, route: Route[Any], event: Event[Any]) -> bool:
+        """Record a redrive. Return False if unbounded state has taken its event out of order.
+
+        No stage can tell that this event belongs before the others with its time.
+        """
         for address, (_, reach) in self._outputs.items():
             keys = reach.keys_of(route, Keys("key", key_text(event)))
             if keys is not None and reach.outcome == "recomputed" and reach.combines:
                 self._add_cause(address, Range(keys, event.time, event.time), event.producer, "input")
+        return route not in self._unsorted_inputs
 
     def invalidate_open(self, stored_ns: int, rebuilt: Container[str]) -> None:
         """Have the results recomputed that are not final yet, because a function was edited.
@@ -515,6 +523,7 @@ class Repairs:
             assert self._wiring is not None
             for step in () if is_marking else reach.steps:
                 expect_findings(self._graph, step.place)
+            crosses_edit = is_marking and self._states is not None and self._is_edge_of_edit
             return RepairPlan(
                 self._wiring,
                 route,
@@ -524,7 +533,7 @@ class Repairs:
                 max(own.cause_ns for own in taken),
                 final,
                 FIRST_NS if is_rewound else self.closed_ns,
-                FIRST_NS if is_rewound else self.past.kept_ns,
+                FIRST_NS if is_rewound else LAST_NS if crosses_edit else self.past.kept_ns,
                 is_marking,
                 [
                     own

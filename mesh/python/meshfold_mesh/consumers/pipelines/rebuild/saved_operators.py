@@ -77,6 +77,15 @@ def _named[T](saved: Mapping[str, T], prefix: str) -> dict[str, T]:
     return {part.removeprefix(prefix): saved[part] for part in saved if part.startswith(prefix)}
 
 
+def _saved_states(context: TaskContext, dependencies: Dependencies) -> dict[str, list[bytes]]:
+    states = _named(context.saved.pieces, _OPERATOR)
+    for name, info in dependencies.operators.items() if context.has_removed_input else ():
+        if info.label == ANNOUNCER:
+            # It would report the origins of that input, and readers would wait for them.
+            states.pop(name, None)
+    return {name: own for name, own in states.items() if own != [_NO_STATE]}
+
+
 def saved_widths(saved: Mapping[str, bytes]) -> dict[str, int]:
     """Return the `window_widths` of the version that has written a checkpoint. Level 3 has none."""
     return _WIDTHS_RECORD.decode(saved[_WIDTHS]) if _WIDTHS in saved else {}
@@ -125,7 +134,7 @@ class SavedOperators:
         self._definitions = {_DEFINITION + name: _ACTOR_DEFINITION.encode(own) for name, own in after.items()}
         self._definitions |= {_SOURCES + name: own for name, own in stateful.items()}
         changes = ActorChanges(dependencies, before if _PROGRAM in saved else after, after)
-        states = {name: own for name, own in _named(saved.pieces, _OPERATOR).items() if own != [_NO_STATE]}
+        states = _saved_states(context, dependencies)
         outdated = set(changes.windows)
         for name, own in stateful.items() if _PROGRAM in saved else ():
             # Level 3 has no digests.

@@ -391,6 +391,7 @@ class Rewinder:
         is_inexact = state.task.uses_clock or state.spec.live_inputs or state.rebuild.missing.gaps
         newest = state.head.marks.newest if is_inexact else {}
         recomputed = {address: min(ns, rewind.began_ns) for address, ns in newest.items()}
+        state.graph.problems.clear("rewind")
         state.rebuild.end_replay(rewind)
         state.task.restore_unchanged()
         state.recorder.repeat_acceptance()

@@ -1,0 +1,147 @@
+"""What a deploy or a closed period leaves of the past keeps no alarm on, and no reader waiting."""
+
+import time
+
+import pytest
+
+import meshfold as mf
+from mesh.tests.consumers.test_repairs import app_of
+from meshfold.testing import SimulatedMesh
+
+pytestmark = pytest.mark.slow
+
+MINUTE = 60 * 10**9
+HEAT = mf.route("truck/reefer/heat", int, retention="30d", max_age="unbounded")
+TRAILER = mf.route("truck/trailer/heat", int, retention="30d", max_age="unbounded")
+ALARM = mf.route("office/results/alarm", bool, retention="30d")
+SUMS = mf.route("office/results/sums", int, retention="30d")
+HOURS = mf.route("office/results/hours", int, retention="30d")
+
+
+class Truck:
+    async def start(self, mesh: SimulatedMesh, app) -> Truck:
+        self.mesh = mesh
+        self.node, _ = await mesh.start("truck", ("office", app))
+        self.start_ns = (time.time_ns() // (1440 * MINUTE) - 1) * 1440 * MINUTE
+        return self
+
+    async def send(self, minute: int, route=HEAT, **values: int) -> None:
+        for key, value in values.items():
+            await self.node.publish(route, value, time=self.start_ns + minute * MINUTE, id=minute, key=key)
+        await self.mesh.advance(1)
+
+    async def deploy(self, app) -> None:
+        await self.mesh.stop("office")
+        await self.mesh.restart("office", app)
+
+    async def rows(self, route) -> dict[int, object]:
+        events = await self.node.history(route)
+        return {
+            (own.time - self.start_ns) // MINUTE: (own.value, "partial")
+            if "STATE_PARTIAL" in own.taints
+            else own.value
+            for own in events
+            if not own.provisional
+        }
+
+    async def latest(self, route) -> dict[str, object]:
+        return {event.key: event.value for event in (await self.node.latest(route)).values()}
+
+
+def alarm_below(limit: int, pages: list[tuple[str, bool]], **delays):
+    def declare(node: mf.Node) -> None:
+        node.pipe(HEAT).filter(mf.value < limit).hysteresis(5, 8, **delays).into(ALARM, name="alarm")
+
+        @node.on(ALARM, name="pager", corrections=False)
+        def page(event: mf.Event[bool]) -> None:
+            pages.append((event.key, event.value))
+
+    return app_of(declare)
+
+
+@pytest.mark.parametrize("delays", [{}, {"high_for": "12m"}], ids=["at once", "delayed"])
+async def test_an_alarm_from_before_a_deploy_does_not_stick(simulated_mesh: SimulatedMesh, delays) -> None:
+    pages = []
+    truck = await Truck().start(simulated_mesh, alarm_below(100, pages, **delays))
+    await truck.send(0, corrected=3, filtered=3, cleared=3, stays=3)
+    await truck.send(10, corrected=9, filtered=90, cleared=90, stays=9)
+    await truck.send(30, corrected=6, filtered=6, cleared=6, stays=6)
+    await truck.deploy(alarm_below(50, pages, **delays))
+    await truck.send(50, corrected=6, filtered=6, cleared=3, stays=6)
+    await simulated_mesh.advance(15)
+
+    await truck.send(10, corrected=3)
+    for minute in (45, 40):
+        await truck.send(minute, filtered=6, cleared=6, stays=6)
+        await simulated_mesh.advance(15)
+
+    states = {"corrected": False, "filtered": False, "cleared": False, "stays": True}
+    assert await truck.latest(ALARM) == states
+    for key, is_on in states.items():
+        assert [value for own, value in pages if own == key] == [False, True, *[False] * (not is_on)]
+
+    for minute in (60, 80):
+        await truck.send(minute, **dict.fromkeys(states, 9))
+    await simulated_mesh.advance(15)
+    assert dict(pages) == await truck.latest(ALARM) == dict.fromkeys(states, True)
+
+
+async def test_an_alarm_from_a_closed_period_does_not_stick(simulated_mesh: SimulatedMesh) -> None:
+    pages = []
+    truck = await Truck().start(simulated_mesh, alarm_below(100, pages))
+    for minute, value in ((0, 3), (10, 9), (30, 6)):
+        await truck.send(minute, reefer=value)
+    await simulated_mesh.command("consumer close alarm --until 2029-12-31T01:00Z")
+    await simulated_mesh.advance(5)
+
+    await truck.send(10, reefer=3)
+    await simulated_mesh.advance(15)
+
+    assert await truck.rows(ALARM) == {0: False, 10: True, 60: (False, "partial")}
+    assert [is_on for _, is_on in pages] == [False, True, False]
+
+
+@pytest.mark.parametrize("minute", [35, 40], ids=["late", "corrected"])
+async def test_a_total_is_tainted_if_its_repair_would_cross_an_edit(
+    simulated_mesh: SimulatedMesh, minute: int
+) -> None:
+    def total(function):
+        return app_of(lambda node: node.pipe(HEAT).map(function).scan(mf.sum_()).into(SUMS, name="total"))
+
+    truck = await Truck().start(simulated_mesh, total(lambda value: value))
+    await truck.send(10, reefer=1)
+    await truck.deploy(total(lambda value: 2 * value))
+    for own in (30, 40, 50):
+        await truck.send(own, reefer=1)
+
+    await truck.send(minute, reefer=100)
+    await simulated_mesh.advance(20)
+
+    rows = await truck.rows(SUMS)
+    assert [rows[own] for own in (10, 30, 40, 50)] == [1, 3, (5, "partial"), (7, "partial")]
+    (warning,) = (await simulated_mesh.status()).warnings
+    assert "meshfold consumer rewind total" in str(warning)
+    assert "expired" not in str(warning)
+
+
+@pytest.mark.parametrize("width", ["15m", None], ids=["window", "stateless"])
+async def test_a_later_pipeline_does_not_wait_for_a_removed_input(
+    simulated_mesh: SimulatedMesh, width: str | None
+) -> None:
+    def version(*further):
+        def declare(node: mf.Node) -> None:
+            pipe = node.pipe(HEAT).union(*further) if further else node.pipe(HEAT)
+            (pipe.tumbling_window(width, aggregate=mf.sum_()) if width else pipe).into(SUMS, name="sums")
+            node.pipe(SUMS).tumbling_window("1h", aggregate=mf.sum_()).into(HOURS, name="hours")
+
+        return app_of(declare)
+
+    truck = await Truck().start(simulated_mesh, version(TRAILER))
+    for minute in range(0, 210, 15):
+        if minute == 75:
+            await truck.deploy(version())
+        await truck.send(minute, reefer=1)
+        await truck.send(minute, TRAILER, reefer=10)
+    await simulated_mesh.advance(20)
+
+    assert await truck.rows(HOURS) == {59: 44, 119: 4 if width else 14, 179: 4}
