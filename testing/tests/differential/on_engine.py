@@ -293,6 +293,8 @@ class Task:
         self._tap = graph.links.tap(self.output)
         self._offset, state = self._saved
         restore_state(graph, state)
+        if self._offset:
+            set_storage_time(graph, self._store.entries[self._offset - 1][0])
         self._repairs = Repairs(
             graph, self._saved_repairs, Counter(), lambda: self._store.clock.wall_ns + self._skipped_ns
         )
@@ -343,9 +345,6 @@ class Task:
             self._push(entry, event_gap(event, cause, is_filled), event.producer)
 
     def shed(self) -> None:
-        """A task does that only after it has read an entry."""
-        if self._offset:
-            set_storage_time(self._graph, self._store.entries[self._offset - 1][0])
         shed_state(self._graph)
 
     def replay(self, dice: Random, end: int | None = None) -> None:
