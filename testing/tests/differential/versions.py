@@ -126,7 +126,14 @@ class VersionComparison(Comparison):
         places = Counter(own[:3] for own in whole.elements())
         places.subtract(row_of(own)[:3] for own in (*earlier, *untainted))
         marked = {row_of(own)[:3] for own in later if _PARTIAL in own.taints}
-        missing = list(self._owed(old, new, rows, cuts, expected - self._final(output.name)))
+        # An earlier result that is dated far ahead is no cut, but it stays, and has no second one.
+        ahead = Counter(row_of(own)[:3] for own in earlier if own.time > cuts.get(row_of(own)[:2], -1))
+        lacking = expected - self._final(output.name)
+        for row in lacking:
+            stays = min(lacking[row], ahead[row[:3]])
+            lacking[row] -= stays
+            ahead[row[:3]] -= stays
+        missing = list(self._owed(old, new, rows, cuts, +lacking))
         doubtful = self._doubtful(output, old, new, max(cuts.values(), default=0))
         kept = self._with_kept_state(old, new)
         if last.aggregate in METERS or last.is_outer:
