@@ -283,10 +283,18 @@ impl Running {
         }
     }
 
-    /// Call the stage, and record the states and the delays that it has ended.
+    /// Call the stage, and record the gaps that it has filled, and the states and the delays that it has ended.
     fn call(&mut self, out: &mut Out, action: impl FnOnce(&mut Self, &mut Out)) {
         out.expired.clear();
+        let known_gaps = out.gaps.len();
         action(self, out);
+        for place in known_gaps..out.gaps.len() {
+            // The stage no longer knows the keys whose state has ended.
+            let (writer, gap) = out.gaps[place].clone();
+            if gap.is_filled {
+                self.on_gap(writer, &gap, out);
+            }
+        }
         let is_durable = out.is_durable();
         for (key, until) in out.expired.drain(..) {
             if !self.has_timers() {

@@ -190,7 +190,7 @@ def _with_wrong_clock(output: Output) -> list[Span]:
     has_future = not {"wrong date", "ahead"}.isdisjoint(plan.clocks.values())
     is_shed = plan.loss == "shed" and has_future
     spans += gaps(plan) if plan.loss == "step clock" or is_shed else ()
-    if is_shared(plan, output.stages) and has_future:
+    if is_shared(plan, output.stages) and (has_future or plan.loss == "step clock"):
         spans += _interleaved(plan)
     kinds = [stage.kind for stage in output.stages]
     if spans and any(own in RUNNING and "key_by" in kinds[place:] for place, own in enumerate(kinds)):
