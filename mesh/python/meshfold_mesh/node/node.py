@@ -794,8 +794,8 @@ class Node:
             except those of a table or a trigger, which all partitions get. With several inputs, pass a
             mapping from each partitioned input to its key. The remaining inputs are broadcast to all
             partitions
-        :param key_version: the version of the functions in `key_by`. Change it if an edit gives some events
-            another key. The partitions are then reassigned, and the state is rebuilt. Without partitions, it
+        :param key_version: change it after an edit that Meshfold cannot detect, such as one of a function in
+            `key_by`. The partitions are then reassigned, and the state is rebuilt. Without partitions, it
             only keeps late input from recomputing the earlier results
         :param outputs: the routes to publish to the mesh. Defaults to all routes that the operators write,
             except those in the layer `internal`
