@@ -116,9 +116,10 @@ class Comparison:
         events = self._outcome.stored[name]
         # The successor of a node is another producer, and continues its results.
         is_replaced = bool(self._plan.edit and self._plan.edit.replaces_after)
+        # A refill can store a provisional update after the final one, which readers then keep.
         last = {
             (event.device if is_replaced else event.producer, event.result_id): event
-            for event in events
+            for event in sorted(events, key=lambda event: not event.provisional)
             if event.result_id is not None
         }
         found: dict[Flaw, Iterable[Row]] = {
