@@ -21,7 +21,7 @@ impl Engine {
 
     /// Say that no repair can read the input which was stored up to a time, and whether an edit is the reason.
     pub fn set_repair_edge(&mut self, stored: i64, is_edit: bool) {
-        (self.out.repair_edge, self.out.is_edge_of_edit) = (Some(stored), is_edit);
+        (self.out.repair_edge, self.out.edit_edge) = (Some(stored), is_edit.then_some(stored));
     }
 
     /// See `Running::has_mixed_writers`.

@@ -433,8 +433,8 @@ pub struct Out {
     pub(crate) batch: Option<Box<batch_run::BatchRun>>,
     /// No repair can read the input that was stored up to this time.
     pub(crate) repair_edge: Option<i64>,
-    /// Whether that is because a function has been edited, and not because the input has expired.
-    pub(crate) is_edge_of_edit: bool,
+    /// The same time, if the reason is an edit of a function, and not that the input has expired.
+    pub(crate) edit_edge: Option<i64>,
     /// The keys whose state has expired, or whose delay has ended, in the last call of a stage. Each has its last ns.
     pub(crate) expired: Vec<(crate::key::FullKey, i64)>,
 }

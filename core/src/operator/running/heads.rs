@@ -314,10 +314,7 @@ impl Heads {
         }
         if is_repairable {
             Place::Late
-        } else if !has_wrong_clock
-            && out.is_edge_of_edit
-            && Some(self.stored_of(&before)) <= out.repair_edge
-        {
+        } else if !has_wrong_clock && Some(self.stored_of(&before)) <= out.edit_edge {
             Place::AcrossEdit
         } else {
             Place::OutOfOrder
