@@ -109,7 +109,8 @@ class LastResults:
                 # One wrong date must not hide the results of its key until then.
                 self.times_ns[key] = max(result.time, self.times_ns.get(key, FIRST_NS))
         if len(self._open_ns) > OPEN_MAX and (shown := self.provisional):
-            self.shown_ns, self._open_ns = shown[1:], {}
+            self.shown_ns = shown[1:]
+            self._open_ns = {}
 
     def _trim(self) -> None:
         kept = newest_keys(self.times_ns)

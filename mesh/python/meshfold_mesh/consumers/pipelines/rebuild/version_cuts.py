@@ -202,7 +202,8 @@ class VersionCuts:
 
     def _closes_later(self, address: str) -> bool:
         """Return whether the earlier version had finished all input of the windows that a rebuild closes."""
-        before_ns, after_ns = self._widths_ns.get(address, 0), self._spec.widths_ns.get(address, 0)
+        before_ns = self._widths_ns.get(address, 0)
+        after_ns = self._spec.widths_ns.get(address, 0)
         if not is_widened(before_ns, after_ns) or (old := self._before.get(address)) is None:
             return is_widened(before_ns, after_ns)
         new = self._spec.shapes[address]
