@@ -406,7 +406,7 @@ ALLOWANCES: Final = (
     ),
     Allowance(
         "limit",
-        "and in which the result of a redriven event is later than in the oracle",
+        "unbounded state behind a route takes a redriven event last, unlike the oracle",
         (Flaw.NO_GAP, Flaw.NO_TAINT, Flaw.NOT_EARLY),
         _redriven_upstream,
     ),

@@ -113,7 +113,7 @@ impl<S: Clone> Keyed<S> {
         }
     }
 
-    /// Return the hash of each row, and its place if its key is known. In these loops, the processor waits for several at once.
+    /// Return the hash of each row, and its place if its key is known. Separate loops let the cache misses overlap.
     fn locate(&self, rows: &[Entry<S>]) -> Vec<(u64, Option<usize>)> {
         let hash_of = |row: &Entry<S>| (self.hasher.hash_one(&row.key), None);
         let mut located: Vec<_> = rows.iter().map(hash_of).collect();

@@ -85,7 +85,7 @@ class BatchRun:
         self._is_slow = False
         self._routes: list[Route[Any]] = []
         self.results: Final[list[Event[Any]]] = []
-        #: if they are states: the last result of each full key before those
+        #: by full key: the last result before the wanted range, if the results are states
         self.opening: Final[dict[str | None, Event[Any]]] = {}
         #: once it has finished: the full keys that have had further results
         self.later_keys: Final[set[str | None]] = set()

@@ -53,7 +53,7 @@ def as_past(change: Change) -> Change:
 
 
 def continuation(state: Event[Any], stored: Event[Any] | None, open_ns: int) -> Change | None:
-    """Return the result that gives readers a state, if the last stored one has another and has to stay.
+    """Return a result with the current state, if the last stored result differs and cannot change.
 
     It is tainted, because the state has begun before its time.
 

@@ -408,7 +408,7 @@ async def _find_present(
 
 
 def _with_new_state(plan: RepairPlan, outcome: RepairOutcome, keys: Iterable[str | None]) -> list[str | None]:
-    """Return those of some full keys whose state only their last values decide, and the repair changes."""
+    """Return the keys whose state the repair changes, unless that state depends on all their events."""
     step = plan.reach.running[-1]
     if step.accumulates or not outcome.states:
         return []
