@@ -124,8 +124,8 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::repairs::{
         StageReach, begin_batch_run, correct_table, cut_windows, expect_findings, final_times,
-        findings_of, inherit_key_writers, observed_items, regrouped_keys, set_repaired_outputs,
-        take_batch_failures, take_findings, take_invalid, withhold_times,
+        findings_of, inherit_key_writers, observed_items, regrouped_keys, result_origins,
+        set_repaired_outputs, take_batch_failures, take_findings, take_invalid, withhold_times,
     };
     #[pymodule_export]
     use crate::reports::{

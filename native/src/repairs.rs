@@ -15,6 +15,7 @@ use meshfold_core::operator::batch_run::BATCH_PRODUCER;
 use meshfold_core::operator::invalid::FinalTimes;
 use meshfold_core::operator::reach::{Bounds, Memory, Order, Reach};
 use meshfold_core::operator::traits::Traits;
+use meshfold_core::origin::{DERIVED, STAND_IN, SUCCESSOR};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -84,6 +85,16 @@ pub(crate) fn final_times(
 ) -> PyResult<Times> {
     let (route, scope) = (graph.index(output.py(), output)?, scope_of(&keys)?);
     Ok(times_of(graph.state().engine.final_times(route, &scope)))
+}
+
+/// Return a number for each origin that a result has waited for. Empty if it does not name all that have written its key.
+#[pyfunction]
+pub(crate) fn result_origins(result: &Event) -> Vec<u64> {
+    let origin = &result.inner.origin;
+    if !origin.has(DERIVED) || origin.has(STAND_IN | SUCCESSOR) {
+        return Vec::new();
+    }
+    origin.ids().map(|id| id.source ^ id.name).collect()
 }
 
 /// Let the windows of an output begin after these times of their full keys. Returns those that are within a window.
