@@ -419,12 +419,14 @@ async def test_a_time_alone_drops_no_reading(simulated_mesh: SimulatedMesh, tmp_
     assert [(gap.since_ns, gap.until_ns) for gap in gaps] == [(doubtful_ns, doubtful_ns)]
 
 
+@pytest.mark.parametrize("local", [True, False], ids=["local readings", "stored readings"])
 async def test_the_windows_of_a_renamed_key_are_tainted(
-    simulated_mesh: SimulatedMesh, tmp_path: Path
+    simulated_mesh: SimulatedMesh, tmp_path: Path, local: bool
 ) -> None:
-    store = Store(simulated_mesh, tmp_path)
+    store = Store(simulated_mesh, tmp_path, local=local)
     await store.start()
     await store.measure(range(16), "east")
+    await simulated_mesh.stop("store")
     await simulated_mesh.replace("store", GatewayApp(store.file))
     await store.measure(range(21), "north")
     assert [is_partial for *_, is_partial in await store.rows("north")] == [True, True, True, False]

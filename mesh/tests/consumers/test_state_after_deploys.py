@@ -145,3 +145,56 @@ async def test_a_later_pipeline_does_not_wait_for_a_removed_input(
     await simulated_mesh.advance(20)
 
     assert await truck.rows(HOURS) == {59: 44, 119: 4 if width else 14, 179: 4}
+
+
+async def test_no_result_of_an_earlier_version_stays_provisional(simulated_mesh: SimulatedMesh) -> None:
+    late = mf.route("office/results/late", int, layer="internal")
+
+    def summing(width: str, **options):
+        return lambda pipe: pipe.tumbling_window(width, aggregate=mf.sum_(), idle="1s", **options)
+
+    def large(stages):
+        return lambda pipe: stages(pipe).filter(mf.value > 5)
+
+    def limited(pipe):
+        return summing("10m")(pipe.take(9))
+
+    #: the earlier and the later stages, and the rows up to the hour
+    edits = {
+        "late": (summing("10m", late=late), summing("1h", late=late), [(59, 3)]),
+        "first": (summing("10m"), lambda pipe: summing("1h")(pipe).results("first"), [(59, 3)]),
+        "only-first": (summing("10m"), lambda pipe: summing("10m")(pipe).results("first"), [(9, 3)]),
+        "closed": (summing("10m"), summing("1h"), [(59, 3)]),
+        "filtered": (summing("10m", late=late), large(summing("10m", late=late)), []),
+        "unbounded": (limited, large(limited), []),
+        "kept": (summing("10m", late=late), lambda pipe: summing("10m", late=late)(pipe).map(abs), [(9, 3)]),
+    }
+    routes = {name: mf.route(f"office/results/{name}-sums", int, retention="30d") for name in edits}
+
+    def version(number: int):
+        def declare(node: mf.Node) -> None:
+            for name, edit in edits.items():
+                options = {"closed_after": "0s"} if name == "closed" else {}
+                edit[number](node.pipe(HEAT)).into(routes[name], name=name, **options)
+
+        return app_of(declare)
+
+    async def rows(route) -> list[tuple[int, object]]:
+        events = await truck.node.history(route, until=truck.start_ns + 60 * MINUTE)
+        return [
+            ((own.time - truck.start_ns) // MINUTE, "open" if own.provisional else own.value)
+            for own in events
+        ]
+
+    truck = await Truck().start(simulated_mesh, version(0))
+    await truck.send(5, reefer=3)
+    await simulated_mesh.advance(5)
+    assert [await rows(route) for route in routes.values()] == [[(9, "open")]] * len(edits)
+
+    await truck.deploy(version(1))
+    await simulated_mesh.advance(5)
+    await truck.send(130, reefer=0)
+    await simulated_mesh.advance(15)
+
+    assert {name: await rows(routes[name]) for name in edits} == {name: edits[name][2] for name in edits}
+    assert "gaps" not in str((await simulated_mesh.status()).warnings)

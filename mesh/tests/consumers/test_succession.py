@@ -260,3 +260,31 @@ def test_a_window_that_only_a_progress_report_has_closed_is_no_doubtful_repeat()
         assert (sums.values, sums.gaps) == ([1], ())
 
     simulate(scenario)
+
+
+def test_a_successor_with_other_keys_repeats_no_result():
+    def version(groups):
+        async def centre(node, stop):
+            grouped = node.pipe(KWH).key_by(lambda kwh: f"group-{kwh % groups}")
+            grouped.into(DOUBLES, name="doubles")
+            grouped.scan(mf.count()).into(RUNNING, name="running")
+            grouped.tumbling_window("1m", aggregate=mf.sum_()).into(MINUTES, name="minutes")
+
+        return centre
+
+    async def scenario(mesh):
+        plant = Plant(mesh)
+        plant.meter, _ = await mesh.start("meter", ("centre", version(2)))
+        await plant.read(1)
+        await mesh.advance(5)
+        await plant.read(3)
+        mesh.kill("centre")
+        await mesh.replace("centre", version(1))
+        await plant.read(3)
+        await mesh.advance(5)
+
+        assert await plant.values(DOUBLES) == [1, 2, 3, 4, 5, 6, 7]
+        assert await plant.values(RUNNING) == [1, 1, 2, 2, 5, 6, 7]
+        assert sorted(await plant.values(MINUTES)) == [2, 4, 15]
+
+    simulate(scenario)

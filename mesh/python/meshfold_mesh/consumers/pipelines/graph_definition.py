@@ -19,7 +19,6 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT, has_run
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
-from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import Invalid
 from meshfold_mesh.consumers.pipelines.corrections.repairs import FUTURE_NS, Repairs
 from meshfold_mesh.consumers.pipelines.inputs.live_inputs import subscribe
 from meshfold_mesh.consumers.pipelines.inputs.partition_inputs import PartitionInputs
@@ -322,14 +321,13 @@ class GraphDefinition(TaskDefinition):
                 graph.repairs.past.kept_ns = kept_ns
             if is_needed:
                 cuts.follow(graph.graph, route, last, first_ns, is_edited=graph.is_edited)
+            else:
+                cuts.compare_keys(route.address, last)
             before_ns = saved_widths(checkpoints.state.parts).get(route.address, 0)
             if before_ns != (after_ns := self._spec.widths_ns.get(route.address, 0)):
                 graph.repairs.past.record_widths(route.address, before_ns, after_ns)
-            if (shown := last.provisional) and graph.repairs.reach_of(route.address) is not None:
-                # No window of this version may follow these provisional results.
-                graph.repairs.invalid.add(
-                    Invalid(route.address, shown, shown.until_ns, b"", now_ns, is_loss=True), now_ns
-                )
+            if shown := last.provisional:
+                graph.repairs.invalidate_provisional(route.address, shown)
 
     def _can_read(self, context: RunContext, checkpoints: Checkpoints, route: Route[Any]) -> bool:
         """Return whether the start of a version may wait for the history of a route."""

@@ -99,12 +99,14 @@ class PublishedResults:
             return corrections
         return self._filter.apply([(own, self._since_ns(own.address), set()) for own in corrections])
 
-    def _repeats_of_earlier_runs(self, output: OutputBatch) -> set[int]:
+    def _repeats_of_earlier_runs(self, output: OutputBatch, omitted: set[int]) -> set[int]:
         rewind = self._rewind
         is_withheld = rewind is not None and rewind.is_silent and output.address not in rewind.continued
         if self.repeats is None or is_withheld:
             return set()
-        return self.repeats.repeats_in(output, self._commands.gaps, has_cut=self.cuts.has(output.address))
+        return self.repeats.repeats_in(
+            output, self._commands.gaps, self.cuts.key_change(output.address), omitted
+        )
 
     def _outside_of_rewind(self, output: OutputBatch) -> set[int]:
         rewound = self._rewound
@@ -120,7 +122,7 @@ class PublishedResults:
         rewind = self._rewind if self._is_rebuild and not is_whole else None
         continued_ns = None if rewind is None else rewind.continued.get(output.address, LAST_NS)
         output, omitted = self.cuts.select(output, continued_ns)
-        omitted |= self._repeats_of_earlier_runs(output) | self._outside_of_rewind(output)
+        omitted |= self._repeats_of_earlier_runs(output, omitted) | self._outside_of_rewind(output)
         omitted.update(() if self._added is None else self._added.repeats_in(output))
         return output, self._since_ns(output.address), omitted
 

@@ -32,7 +32,7 @@ def digest_of(*parts: object) -> bytes:
 
 
 def _parents_digest(result: Event[Any]) -> bytes:
-    return digest_of("parents", result.full_key, result.time, result.parent_ranges)
+    return digest_of("parents", result.time, result.parent_ranges)
 
 
 class StoredEvents:
@@ -60,9 +60,13 @@ class StoredEvents:
         """Return whether a final result has this id."""
         return self.has_offset(digest_of("result", key, result_id))
 
-    def has_result_of_parents(self, result: Event[Any]) -> bool:
-        """Return whether a result with this key and time was computed from the same events."""
-        return bool(result.parent_ranges) and self.has_offset(_parents_digest(result))
+    def has_result_of_parents(self, result: Event[Any], *, with_key: bool) -> bool:
+        """Return whether a result with this time was computed from the same events.
+
+        :param with_key: whether one with this time must also have its key
+        """
+        has_parents = bool(result.parent_ranges) and self.has_offset(_parents_digest(result))
+        return has_parents and (not with_key or self.has_time(result.full_key, result.time))
 
     def has_time(self, key: FullKey, time_ns: int) -> bool:
         """Return whether an event has this key and time."""
@@ -71,6 +75,10 @@ class StoredEvents:
     def may_have(self, key: FullKey, time_ns: int) -> bool:
         """Return whether an event with this key and time may have been stored."""
         return time_ns <= self.unknown_until_ns or self.has_time(key, time_ns)
+
+    def may_have_any(self, time_ns: int) -> bool:
+        """Return whether a result with this time may have been stored, whatever its key is."""
+        return time_ns <= self.unknown_until_ns or self.has_offset(digest_of("any key", time_ns))
 
     def may_have_renamed(self, key: FullKey, time_ns: int) -> bool:
         """Return whether no result has this key, and one with another key has this time."""

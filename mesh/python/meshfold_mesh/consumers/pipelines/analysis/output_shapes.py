@@ -1,6 +1,7 @@
 """`OutputShape`: what a later version of a program has to know of the stages before an output."""
 
 from collections.abc import Sequence
+from itertools import dropwhile
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.graph import Graph
@@ -46,6 +47,10 @@ class OutputShape(NamedTuple):
     has_window: bool
     #: the pause that ends a window, if it has the results of sessions
     gap_ns: int
+    #: whether a `key_by` follows the last stage that waits, so that the results of a key are not in order
+    is_regrouped: bool
+    #: a digest of what decides which origins its results name
+    origins: bytes
 
 
 def _settings(stage: StageInfo) -> str:
@@ -78,12 +83,47 @@ def _selects(stage: StageInfo) -> bool:
     return compares or stage.kind in ("take", "key_results") or stage.traits.selects
 
 
+def _is_regrouped(wiring: Dependencies, route: Route[Any]) -> bool:
+    open_routes = [(route, False)]
+    seen: set[tuple[Route[Any], bool]] = set()
+    while open_routes:
+        if (step := open_routes.pop()) in seen:
+            continue
+        seen.add(step)
+        open_routes += ((source, step[1]) for source in wiring.sources.get(step[0], ()))
+        for info in (wiring.operators[name] for name in wiring.writers.get(step[0], ())):
+            has_key = step[1]
+            for stage in reversed(info.stages):
+                if stage.traits.keeps in _HOLDING:
+                    if has_key:
+                        return True
+                    break
+                has_key |= stage.traits.sets_key
+            else:
+                open_routes += ((port.route, has_key) for port in info.inputs)
+    return False
+
+
+def _origins_digest(wiring: Dependencies, route: Route[Any]) -> bytes:
+    """A stage names an origin after that of its input, its operator, and its place among those that wait."""
+
+    def stages(name: str) -> list[tuple[str, bool]]:
+        traits = [stage.traits for stage in reversed(wiring.operators[name].stages)]
+        naming = (own for own in traits if own.sets_key or own.waits_for_origins or own.keeps in _HOLDING)
+        last = dropwhile(lambda own: own.sets_key and name in wiring.writers.get(route, ()), naming)
+        return [(own.keeps, own.sets_time) for own in last]
+
+    operators, routes = wiring.upstream([route])
+    inputs = sorted(own.address for own in routes if wiring.has_unknown_writer(own))
+    return digest((inputs, sorted((name, own) for name in operators if (own := stages(name)))))
+
+
 def _shape(graph: Graph, wiring: Dependencies, route: Route[Any]) -> OutputShape:
     writers = wiring.writers.get(route, [])
     names = (*wiring.upstream([route]).operators.difference(writers), *writers)
     stages = [stage for name in names for stage in wiring.operators[name].stages]
     holding = [own for own in stages if own.traits.keeps in _HOLDING or _clock(own)]
-    is_window = is_window_output(wiring, route)
+    is_window = is_window_output(wiring, route, with_keys=False)
     window = holding[-1].config if is_window else {}
     regrouping = [_settings(own) for own in stages if own.traits.sets_key and own.kind != "foreign"]
     return OutputShape(
@@ -94,6 +134,8 @@ def _shape(graph: Graph, wiring: Dependencies, route: Route[Any]) -> OutputShape
         is_window and window.get("slide") in (None, window.get("width")),
         any(own.traits.is_event_window for own in stages),
         window.get("gap", 0),
+        _is_regrouped(wiring, route),
+        _origins_digest(wiring, route),
     )
 
 

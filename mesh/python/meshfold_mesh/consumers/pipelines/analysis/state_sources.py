@@ -68,13 +68,16 @@ def source_digests(graph: Graph, wiring: Dependencies) -> dict[str, bytes]:
     }
 
 
-def is_window_output(graph: Dependencies, route: Route[Any]) -> bool:
-    """Return whether a route gets only the results of one window on event time, with their keys."""
+def is_window_output(graph: Dependencies, route: Route[Any], *, with_keys: bool = True) -> bool:
+    """Return whether a route gets only the results of one window on event time.
+
+    :param with_keys: whether they must still have the keys of their windows
+    """
     writers = [graph.operators[name] for name in graph.writers.get(route, ())]
     if len(writers) != 1 or route in graph.sources or writers[0].sink != route:
         return False
     traits = (stage.traits for stage in reversed(writers[0].stages))
-    last = next((own for own in traits if own.sets_key or not own.is_stateless), None)
+    last = next((own for own in traits if (own.sets_key and with_keys) or not own.is_stateless), None)
     return last is not None and last.is_event_window
 
 

@@ -88,10 +88,17 @@ class Reach:
     """What the stages before one output do with a range. Its graph has the pipeline installed.
 
     :param has_side_effects: whether the Python actors of the graph may do more than emit events
+    :param is_closed: whether no final result may change, whatever the stages are
     """
 
     def __init__(
-        self, graph: Graph, inputs: Sequence[Route[Any]], output: Route[Any], *, has_side_effects: bool
+        self,
+        graph: Graph,
+        inputs: Sequence[Route[Any]],
+        output: Route[Any],
+        *,
+        has_side_effects: bool,
+        is_closed: bool = False,
     ) -> None:
         self.graph: Final = graph
         self.inputs: Final = tuple(inputs)
@@ -103,7 +110,7 @@ class Reach:
         #: "recomputed": all stages have a reach. "marked": one has unbounded state, uses the clock or has
         #: side effects, or an input has no history. "closed": one has `late=`, or is `results("first")`
         self.outcome: Final[Outcome] = (
-            "closed" if steps.is_closed else "marked" if steps.is_unbounded else "recomputed"
+            "closed" if is_closed or steps.is_closed else "marked" if steps.is_unbounded else "recomputed"
         )
         #: whether a result may depend on several events, so that a missing one taints it
         self.combines: Final = not all(_is_immediate(step) and not step.tables for step in self.steps)

@@ -434,7 +434,7 @@ async def _mark(plan: RepairPlan, store: Store) -> RepairOutcome:
         if not event.provisional or (is_final and reach.outcome == "recomputed"):
             is_kept = event.time < plan.kept_ns
             _keep(plan, outcome, Change.marking(event), outcome.kept if is_kept else outcome.unknown)
-        elif plan.is_loss and reach.outcome == "marked" and event.window_start is not None:
+        elif plan.is_loss and reach.outcome != "recomputed" and event.window_start is not None:
             # If the live graph passes its time without a final update, it is of an earlier version.
             outcome.changes += [Change("withdrawal", event, event)] * is_final
             outcome.held_ns = max(outcome.held_ns, FIRST_NS if is_final else event.time)

@@ -74,6 +74,8 @@ FUTURE_NS: Final = 86_400 * 10**9
 _REPLAYED: Final = b"replay"
 #: That of the results for which an earlier version of a function has left state.
 _EDITED: Final = b"edited"
+#: That of the provisional results of an earlier version.
+_SHOWN: Final = b"shown"
 #: That of the last result of a key, if it may not have reached all readers.
 _UNSENT: Final = b"unsent"
 
@@ -102,6 +104,8 @@ class Repairs:
         self._wiring: OperatorWiring | None = None
         #: by the address of each output that it corrects or taints
         self._outputs: dict[str, tuple[Route[Any], Reach]] = {}
+        #: The same with the closed outputs, of which it only withdraws obsolete provisional results.
+        self._all_outputs: dict[str, tuple[Route[Any], Reach]] = {}
         #: whether it recomputes all outputs, so that the live graph need not hear of late input
         self.covers_all = False
         self._unsorted_inputs = frozenset[Route[Any]]()
@@ -175,8 +179,10 @@ class Repairs:
         """Begin to invalidate results. The graph must have the format level for corrections."""
         self._wiring = wiring
         inputs = (*wiring.inputs, *wiring.live_inputs)
-        for route in wiring.reported_outputs if self.closed_after_ns != 0 else ():
-            reach = Reach(self._graph, inputs, route, has_side_effects=has_side_effects)
+        is_closed = self.closed_after_ns == 0
+        for route in wiring.reported_outputs:
+            reach = Reach(self._graph, inputs, route, has_side_effects=has_side_effects, is_closed=is_closed)
+            self._all_outputs[route.address] = route, reach
             if reach.outcome != "closed":
                 self._outputs[route.address] = route, reach
         recomputed = [route for route, reach in self._outputs.values() if reach.outcome == "recomputed"]
@@ -195,7 +201,11 @@ class Repairs:
                 (text_ns(own.retention or "") or LAST_NS for own in streams), default=LAST_NS
             )
             self._check_running()
-        self.invalid.keep(lambda own: own if own.output in self._outputs else None)
+        self.invalid.keep(lambda own: own if self._handles(own) else None)
+
+    def _handles(self, invalid: Invalid) -> bool:
+        is_shown = invalid.producer == _SHOWN and invalid.is_loss
+        return invalid.output in (self._all_outputs if is_shown else self._outputs)
 
     def _check_running(self) -> None:
         if self._retention_ns is not None:
@@ -229,15 +239,21 @@ class Repairs:
                 self._add_cause(address, Range(keys, event.time, event.time), event.producer, "input")
         return route not in self._unsorted_inputs
 
-    def invalidate_open(self, stored_ns: int, rebuilt: Container[str]) -> None:
+    def invalidate_open(self, stored_ns: int, newest_ns: Mapping[str, int], rebuilt: Container[str]) -> None:
         """Have the results recomputed that are not final yet, because a function was edited.
 
         :param stored_ns: when the last input of the state was stored
+        :param newest_ns: see `ResultMarks.newest`
         :param rebuilt: the addresses of the outputs whose state is rebuilt instead
         """
         now_ns = self._now_ns()
-        for address, (_, reach) in self._outputs.items():
-            if reach.outcome != "recomputed" or address in rebuilt:
+        for address, (_, reach) in self._all_outputs.items():
+            if address in rebuilt:
+                continue
+            if reach.outcome != "recomputed":
+                if self._wiring and self._wiring.shapes[address].has_window and address in newest_ns:
+                    since_ns = max(0, self._final(address, ALL_KEYS).least_of(ALL_KEYS) + 1)
+                    self.invalidate_provisional(address, Range(ALL_KEYS, since_ns, newest_ns[address]))
                 continue
             if reach.running:
                 self.past.state_ns = max(self.past.state_ns, stored_ns)
@@ -249,6 +265,14 @@ class Repairs:
                 results = results._replace(since_ns=since_ns)
                 edited = Invalid(address, results, cause_ns, _EDITED, now_ns, "open", since_ns, is_loss=True)
                 self.invalid.add(edited, now_ns)
+
+    def invalidate_provisional(self, address: str, results: Range) -> None:
+        """Have the provisional results of an earlier version withdrawn that this one does not finish."""
+        if address in self._all_outputs and results.since_ns <= results.until_ns:
+            now_ns = self._now_ns()
+            self.invalid.add(
+                Invalid(address, results, results.until_ns, _SHOWN, now_ns, is_loss=True), now_ns
+            )
 
     def lift_doubts(self) -> None:
         """Have the results checked again that repairs may have tainted for a producer which has returned."""
@@ -350,7 +374,7 @@ class Repairs:
             self.invalid.add(invalid, now_ns)
 
     def _final(self, address: str, keys: Keys) -> FinalTimes:
-        return FinalTimes(*final_times(self._graph, self._outputs[address][0], keys))
+        return FinalTimes(*final_times(self._graph, self._all_outputs[address][0], keys))
 
     def _least_final_ns(self, invalid: Invalid) -> int:
         return self._final(invalid.output, invalid.results.keys).least_of(invalid.results.keys)
@@ -493,8 +517,8 @@ class Repairs:
         now_ns = self._now_ns()
         while taken := self.invalid.take(now_ns, lambda address: self._spans_ns.get(address, SPAN_NS_MIN)):
             address = taken[0].output
-            route, reach = self._outputs[address]
-            is_marking = reach.outcome == "marked" or taken[0].attempts > ATTEMPTS_MAX
+            route, reach = self._all_outputs[address]
+            is_marking = reach.outcome != "recomputed" or taken[0].attempts > ATTEMPTS_MAX
             is_marking |= bool(reach.running) and not self._begin_states(reach)
             results = reduce(Range.union, (own.results for own in taken))
             end_ns = results.since_ns + self._spans_ns.get(address, SPAN_NS_MIN)
@@ -523,6 +547,7 @@ class Repairs:
             assert self._wiring is not None
             for step in () if is_marking else reach.steps:
                 expect_findings(self._graph, step.place)
+            may_lack = reach.combines and not reach.running and reach.outcome != "closed"
             crosses_edit = is_marking and self._states is not None and self._is_edge_of_edit
             return RepairPlan(
                 self._wiring,
@@ -537,7 +562,7 @@ class Repairs:
                 is_marking,
                 [
                     own
-                    for missing, producer in (doubtful if reach.combines and not reach.running else ())
+                    for missing, producer in (doubtful if may_lack else ())
                     for input_route in self._wiring.inputs
                     for own in affected_by_missing(reach, input_route, missing, producer)
                 ],
@@ -588,7 +613,7 @@ class Repairs:
         """
 
         def earlier_part(own: Invalid) -> Invalid | None:
-            reach = self._outputs[own.output][1]
+            reach = self._all_outputs[own.output][1]
             if own.producer in (ERASED, REWOUND) or (reach.outcome == "recomputed" and not reach.running):
                 return own
             rest = own.results._replace(until_ns=min(own.results.until_ns, since_ns - 1))
@@ -734,7 +759,8 @@ def _withdrawn_meters(plan: RepairPlan, outcome: RepairOutcome) -> list[Range]:
     """Return the withdrawn results of meters behind `key_by`. A repair of all keys had no item of theirs."""
     reach = plan.reach
     regroups = reach.keeps_keys and not reach.has_input_keys and plan.results.keys.scope != "key"
-    changes = outcome.changes if regroups and any(step.has_meters for step in reach.steps) else ()
+    has_meters = reach.outcome != "closed" and any(step.has_meters for step in reach.steps)
+    changes = outcome.changes if regroups and has_meters else ()
     withdrawn = (own.event for own in changes if own.kind == "withdrawal")
     return [Range(Keys("key", key_text(event)), event.time, event.time) for event in withdrawn]
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.pipelines.rebuild.origin_times import OriginTimes
 from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Range, key_text
 from meshfold_mesh.delivery.intake import Intake
 from meshfold_mesh.durable import ReaderOffset
@@ -41,6 +42,7 @@ class LastResults:
         self.times_ns: dict[str | None, int] = {}
         #: The other keys may have had results up to this time.
         self.others_ns = others_ns
+        self.origins = OriginTimes()
         #: the times of the results that are still provisional, by device and `result_id`
         self._open_ns: dict[tuple[str | None, object], int] = {}
         #: Further ones may be among these times.
@@ -91,7 +93,7 @@ class LastResults:
                     until_ns = scanner.log.supersessions.superseded_ns(batch)
                     with scanner.rejecting_malformed(batch):
                         last._add((own for own in intake.stored_events(batch) if own.time < until_ns), now_ns)
-                if len(last.times_ns) > 2 * KEYS_MAX:
+                if max(len(last.times_ns), len(last.origins.named_ns)) > 2 * KEYS_MAX:
                     last._trim()
         return last
 
@@ -108,6 +110,7 @@ class LastResults:
             ):
                 # One wrong date must not hide the results of its key until then.
                 self.times_ns[key] = max(result.time, self.times_ns.get(key, FIRST_NS))
+                self.origins.add(result)
         if len(self._open_ns) > OPEN_MAX and (shown := self.provisional):
             self.shown_ns = shown[1:]
             self._open_ns = {}
@@ -116,3 +119,4 @@ class LastResults:
         kept = newest_keys(self.times_ns)
         self.others_ns = max([self.others_ns, *(ns for key, ns in self.times_ns.items() if key not in kept)])
         self.times_ns = kept
+        self.origins.trim(KEYS_MAX)

@@ -2,13 +2,13 @@
 
 A repeat has the `result_id` of a stored final result, or else its key, time and parents. Any other result
 with the key and the time of a stored one is published with a taint and a gap, and so is one whose key is new,
-because it may have been renamed.
+because it may have been renamed. If the program has other keys, the keys of stored results do not count.
 Local input may have been lost with the earlier disk, so the windows that reach back to it are tainted, unless
 they are repeats. A closed period gets no further results.
 """
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -25,6 +25,7 @@ from meshfold_mesh.consumers.gap_records import GapRecords
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import lookahead_ns, window_before_ns
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import report_batch
+from meshfold_mesh.consumers.pipelines.rebuild.version_cuts import KeyChange
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.ranges import span_of
 from meshfold_mesh.consumers.runner import RunContext
@@ -187,10 +188,12 @@ class ResultRepeats:
     def _report(self, output: str) -> Report:
         return self._reports.setdefault(output, Report())
 
-    def repeats_in(self, output: OutputBatch, records: GapRecords, *, has_cut: bool) -> set[int]:
+    def repeats_in(
+        self, output: OutputBatch, records: GapRecords, keys: KeyChange, omitted: Container[int]
+    ) -> set[int]:
         """Return the numbers of the results that are stored, and record the gap of those that may be.
 
-        :param has_cut: whether `VersionCuts` has compared the keys with those of a predecessor
+        :param omitted: the numbers of the results that are not published in any case
         """
         earlier = self._earlier.get(output.address)
         if earlier is None or not earlier.until_ns:
@@ -198,14 +201,13 @@ class ResultRepeats:
         if not runs_since(output.meta, -END_OF_TIME_NS, earlier.until_ns + AHEAD_NS):
             return set()
         stored = earlier.stored
-        may_rename = not has_cut or earlier.restore is not None
         repeats: set[int] = set()
         doubtful: list[int] = []
         for event in batch_events(
             self._outputs[output.address], output.meta, output.payload, bytes(8), bytes(8), ()
         ):
             if stored and (
-                stored.has_result_of_parents(event)
+                stored.has_result_of_parents(event, with_key=keys != "changed")
                 if event.result_id is None
                 else stored.has_result(event.full_key, event.result_id)
             ):
@@ -215,17 +217,25 @@ class ResultRepeats:
                 if not event.provisional:
                     now_ns = self._context.me.clock.physical.now()[0]
                     records.add_kept(event.route.text, event.device or "", span_of(event), now_ns, "closed")
-            elif not event.provisional and (
-                stored.may_have(event.full_key, event.time)
-                or (may_rename and stored.may_have_renamed(event.full_key, event.time))
-                if stored
-                else event.time <= earlier.until_ns
-            ):
+            elif not (event.provisional or event.seq in omitted) and self._may_repeat(event, earlier, keys):
                 doubtful.append(event.time)
         if doubtful:
             self._taint_until(output.address, max(doubtful))
             self._report(output.address).gap(Gap("repeat", min(doubtful), max(doubtful)))
         return repeats
+
+    def _may_repeat(self, result: Event[Any], earlier: EarlierRuns, keys: KeyChange) -> bool:
+        if (stored := earlier.stored) is None:
+            return result.time <= earlier.until_ns
+        if keys == "changed":
+            return stored.may_have_any(result.time)
+        producers = {parent[0] for parent in result.parent_ranges}
+        # The sources of this node may have read the input again, with other keys.
+        is_read_again = not producers or self._context.me.identity.tag in producers
+        may_have = stored.may_have(result.full_key, result.time)
+        if keys == "unknown" or is_read_again or earlier.restore is not None:
+            return may_have or stored.may_have_renamed(result.full_key, result.time)
+        return may_have if keys == "same" else result.time <= stored.unknown_until_ns
 
     def tainted(self, output: OutputBatch) -> OutputBatch:
         """Return a batch with the taints that its results need."""

@@ -5,11 +5,12 @@ This module uses no network and no clock.
 Invariants:
 - A tumbling window that spans the cut of its key begins there, in the live graph and in each repair.
 - A window up to the cut has no second result. The rebuild publishes those after it.
+- If a `key_by` follows the window, the cut is that of its origins: see `OriginTimes`.
 - Any other result that may have input of an earlier one is tainted. One that may be missing is a gap.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from meshfold_core.record_codec import NEWEST_LEVEL, VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
 from meshfold_mesh.consumers.pipelines.analysis.output_shapes import OutputShape
 from meshfold_mesh.consumers.pipelines.rebuild.last_results import LastResults, newest_keys
+from meshfold_mesh.consumers.pipelines.rebuild.origin_times import OriginTimes, Place
 from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import is_widened, saved_widths
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.ranges import (
@@ -46,7 +48,11 @@ from meshfold_native import (
     split_key,
 )
 
-__all__ = ("Doubt", "VersionCuts")
+__all__ = ("Doubt", "KeyChange", "VersionCuts")
+
+#: How the keys of an output relate to those of the earlier version. `shared`: they are the same, and several
+#: windows may have one key and time.
+type KeyChange = Literal["unknown", "changed", "same", "shared"]
 
 
 class _Cut(msgspec.Struct, omit_defaults=True):
@@ -67,6 +73,8 @@ class _Cut(msgspec.Struct, omit_defaults=True):
     hold_ns: int = 0
     #: by full key: the time of the last of those so far
     withheld_ns: dict[str | None, int] = {}
+    #: None unless one of the versions `is_regrouped`
+    origins: OriginTimes | None = None
 
 
 class Doubt(NamedTuple):
@@ -95,7 +103,19 @@ def _digest(key: str | None) -> bytes:
 
 
 def _is_reshaped(old: OutputShape, new: OutputShape) -> bool:
-    return (old.holding.timing, old.keys) != (new.holding.timing, new.keys)
+    return (old.holding.timing, old.keys, old.is_regrouped) != (
+        new.holding.timing,
+        new.keys,
+        new.is_regrouped,
+    )
+
+
+def _origin_times(old: OutputShape | None, new: OutputShape, last: LastResults) -> OriginTimes | None:
+    if not (new.is_regrouped or (old is not None and old.is_regrouped)):
+        return None
+    if old is None or old.origins != new.origins:
+        return OriginTimes(is_retimed=True)
+    return replace(last.origins, is_retimed=old.holding.timing != new.holding.timing)
 
 
 class VersionCuts:
@@ -179,18 +199,20 @@ class VersionCuts:
         is_window = address in self._spec.widths_ns
         closes_later = self._closes_later(address)
         self._last_ns[address] = {_digest(key): ns for key, ns in last.times_ns.items()}
+        old = self._before.get(address)
+        new = self._spec.shapes[address]
         cut = _Cut()
         if format_level_of(graph) >= CORRECTIONS_LEVEL:
             self._cuts[address] = cut
             cut.windows = list(cut_windows(graph, output, last.times_ns).items()) if is_window else []
-        new = self._spec.shapes[address]
-        if (old := self._before.get(address)) is not None and (is_edited or _is_reshaped(old, new)):
+            cut.origins = _origin_times(old, new, last)
+        if old is not None and (is_edited or _is_reshaped(old, new)):
             cut.others_ns = last.others_ns if _is_reshaped(old, new) else FIRST_NS
             cut.all_ns = last.newest_ns if old.keys != new.keys else None
             cut.inner_ns = max(old.inner.ns, new.inner.ns) if old.inner.timing != new.inner.timing else 0
             if old.holding.timing != new.holding.timing and not closes_later:
                 cut.hold_ns = old.holding.ns
-            elif old.keys != new.keys:
+            elif (old.keys, old.is_regrouped) != (new.keys, new.is_regrouped):
                 cut.hold_ns = min(1, old.holding.ns)
             cut.is_dense = not old.selects
             first_ns = first_ns if cut.is_dense and old.keys == new.keys else None
@@ -199,6 +221,12 @@ class VersionCuts:
             since_ns = max(first_ns or 0, last.others_ns + 1) if is_known else LAST_NS
             self.continued[address] = min(last.newest_ns + 1, since_ns)
         self._changed()
+
+    def compare_keys(self, address: str, last: LastResults) -> None:
+        """Record whether the keys have changed on an output that needs no cut."""
+        if (old := self._before.get(address)) is not None and old.keys != self._spec.shapes[address].keys:
+            self._cuts[address] = _Cut(all_ns=last.newest_ns)
+            self._changed()
 
     def _closes_later(self, address: str) -> bool:
         """Return whether the earlier version had finished all input of the windows that a rebuild closes."""
@@ -220,9 +248,11 @@ class VersionCuts:
             self._cuts = {address: _Cut(cut.windows) for address, cut in self._cuts.items() if cut.windows}
         self._changed()
 
-    def has(self, address: str) -> bool:
-        """Return whether an output has a cut."""
-        return address in self._cuts
+    def key_change(self, address: str) -> KeyChange:
+        """Return what the cut of an output knows of its keys."""
+        if (cut := self._cuts.get(address)) is None:
+            return "unknown"
+        return "changed" if cut.all_ns is not None else "same" if cut.origins is None else "shared"
 
     def is_by_key(self, address: str) -> bool:
         """Return whether the last result of a key on an output shows how far that has come."""
@@ -245,16 +275,21 @@ class VersionCuts:
         omitted: set[int] = set()
         tainted: list[Event[Any]] = []
         for event in batch_events(route, output.meta, None, bytes(8), bytes(8), ()):
-            last_ns = times_ns.get(digest_of(event.full_key))
-            # A session ends a pause after its last event.
-            is_earlier = last_ns is not None and event.time - max(0, shape.gap_ns - 1) <= last_ns
-            if is_earlier and (shape.has_window or since_ns is not None):
+            key_ns = times_ns.get(digest_of(event.full_key))
+            place = _place_of(event, cut, shape, key_ns, is_replayed=since_ns is not None)
+            if place.side == "earlier" and (shape.has_window or since_ns is not None):
                 omitted.add(event.seq)
-            elif since_ns is not None and event.time < since_ns and not (is_by_key and last_ns is not None):
+            elif since_ns is not None and (
+                place.side == "unknown" or (event.time < since_ns and not (is_by_key and place.is_known))
+            ):
                 omitted.add(event.seq)
                 if cut.hold_ns and not event.provisional:
-                    cut.withheld_ns[key_text(event)] = event.time
-            elif not event.provisional and _may_overlap(event, cut, shape, last_ns):
+                    key = key_text(event)
+                    cut.withheld_ns[key] = max(event.time, cut.withheld_ns.get(key, FIRST_NS))
+            elif place.side == "unknown" and shape.has_window:
+                omitted.add(event.seq)
+                self.doubts += () if event.provisional else [Doubt(route, _range_of(event), True)]
+            elif not event.provisional and _may_overlap(event, cut, shape, place.last_ns):
                 tainted.append(event)
         if omitted and cut.withheld_ns:
             cut.withheld_ns = newest_keys(cut.withheld_ns)
@@ -280,9 +315,7 @@ class VersionCuts:
         if not results:
             return output
         route = self._outputs[output.address]
-        self.doubts += (
-            Doubt(route, Range(Keys("key", key_text(own)), *span_of(own)), False) for own in results
-        )
+        self.doubts += (Doubt(route, _range_of(own), False) for own in results)
         return replace(output, meta=hold_back_batch(output.meta, set(), {own.seq for own in results}))
 
     def _is_near(self, output: OutputBatch, cut: _Cut, since_ns: int | None) -> bool:
@@ -304,7 +337,7 @@ class VersionCuts:
     def _missing(self, graph: Graph, address: str, cut: _Cut, now_ns: int) -> Iterator[Doubt]:
         route = self._outputs[address]
         final = FinalTimes(*final_times(graph, route, ALL_KEYS))
-        times_ns = self._last_ns.get(address, {})
+        times_ns = self._last_ns.get(address, {}) if cut.origins is None else {}
         slowest_ns = min(times_ns.values(), default=0), final.least_of(ALL_KEYS)
         for key, until_ns in cut.withheld_ns.items():
             own_ns = times_ns.get(_digest(key), 0), final.of(key)
@@ -314,6 +347,21 @@ class VersionCuts:
                 reached_ns = max(reached_ns, min(final_ns, now_ns) - cut.hold_ns + 1)
             if reached_ns < until_ns:
                 yield Doubt(route, Range(Keys("key", key), reached_ns + 1, until_ns), True)
+
+
+def _range_of(result: Event[Any]) -> Range:
+    return Range(Keys("key", key_text(result)), *span_of(result))
+
+
+def _place_of(
+    result: Event[Any], cut: _Cut, shape: OutputShape, key_ns: int | None, *, is_replayed: bool
+) -> Place:
+    """See `OriginTimes.place_of`."""
+    if cut.origins is not None:
+        return cut.origins.place_of(result, key_ns, is_replayed=is_replayed)
+    # A session ends a pause after its last event.
+    is_earlier = key_ns is not None and result.time - max(0, shape.gap_ns - 1) <= key_ns
+    return Place("earlier" if is_earlier else "later", key_ns, key_ns is not None)
 
 
 def _may_overlap(result: Event[Any], cut: _Cut, shape: OutputShape, last_ns: int | None) -> bool:

@@ -103,7 +103,7 @@ class Rewinder:
         if state.is_edited and state.head.has_offset and current is None:
             rebuilt = state.rebuild.outputs_only_of(state.replay.unread_inputs)
             rebuilt += () if lost is None else state.rebuild.lookbacks(lost.kept)
-            state.repairs.invalidate_open(state.head.stored_ns, rebuilt)
+            state.repairs.invalidate_open(state.head.stored_ns, state.head.marks.newest, rebuilt)
         if lost is not None and state.head.has_offset:
             rewind = Rewind(self._passed, self._now_ns, kept=lost.kept if current is None else current.kept)
             if current is not None or self._can_rebuild(rewind):
