@@ -17,6 +17,7 @@ import contextlib
 import hashlib
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import accumulate, takewhile
 from typing import Final
 
@@ -136,9 +137,12 @@ def commitment(key_class: str, tokens: Sequence[str], epochs: Sequence[int], key
     return hashlib.sha256(b"MF1 commit" + key_class.encode() + encode_path(tokens) + vector + key).digest()
 
 
-def key_classes(actions: Action) -> set[str]:
+@lru_cache(maxsize=256)
+def key_classes(actions: Action) -> frozenset[str]:
     """Return the classes of keys that these actions include."""
-    return {key_class for action, held in _ACTION_CLASSES.items() if actions & action for key_class in held}
+    return frozenset(
+        key_class for action, held in _ACTION_CLASSES.items() if actions & action for key_class in held
+    )
 
 
 def path_of(pattern: str) -> tuple[str, ...]:

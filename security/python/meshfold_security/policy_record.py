@@ -22,6 +22,7 @@ import hashlib
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from meshfold_core.errors import FrameRejected
@@ -106,6 +107,7 @@ class PolicyRecord:
         """The revocations, for a `GrantStore`."""
         return Policy(self.policy_epoch, self.revoked)
 
+    @cached_property
     def _body(self) -> bytes:
         revoked = sorted(self.revoked)
         rotations = self.epochs.rotations
@@ -129,7 +131,7 @@ class PolicyRecord:
             self.voters,
             self.log_index,
             self.policy_epoch,
-            hashlib.sha256(self._body()).digest(),
+            hashlib.sha256(self._body).digest(),
         )
 
     def encode(self) -> bytes:
@@ -137,7 +139,7 @@ class PolicyRecord:
 
         :raises FrameRejected: with reason `limit` if the record has too many entries
         """
-        body = self._body()
+        body = self._body
         if len(self.revoked) > REVOKED_MAX or len(body) > RECORD_BYTES_MAX or len(self.decided) > DECIDED_MAX:
             raise FrameRejected("limit", "the policy has too many entries")
         signatures = b"".join(tag + signature for tag, signature in self.signatures)

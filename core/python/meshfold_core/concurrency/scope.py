@@ -449,7 +449,7 @@ class Scope:
 
 async def _do(step: Callback) -> None:
     result = step()
-    if inspect.isawaitable(result):
+    if result is not None and inspect.isawaitable(result):
         await result
 
 

@@ -97,6 +97,8 @@ def unescape_token(token: str) -> str:
             fix="tokens are 1-48 bytes of a-z, 0-9, '-' and escapes such as _5f",
             item=token,
         )
+    if "_" not in token:
+        return token
     raw = re.sub(rb"_([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), token.encode())
     try:
         text = raw.decode()

@@ -221,8 +221,7 @@ class Control:
     @property
     def leads(self) -> bool:
         """Whether this voter leads, as far as it knows."""
-        status = self.log.status()
-        return status.leader == status.node
+        return self.log.leading_term is not None
 
     def status(self) -> GroupRow:
         """Who leads the control log."""
