@@ -118,13 +118,19 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol() -> Generator[None, object, object]:
-    """Restore the root logger. A command in this process gives it a stream that ends with the test."""
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Restore the root logger. A command in this process gives it a stream that ends with the test.
+
+    Also postpone garbage collection until a simulated mesh has ended. One collection then frees all of it.
+    """
     handlers = list(logging.root.handlers)
     level = logging.root.level
+    if item.get_closest_marker("in_simulation"):
+        gc.disable()
     try:
         return (yield)
     finally:
+        gc.enable()
         logging.root.handlers[:] = handlers
         logging.root.setLevel(level)
 

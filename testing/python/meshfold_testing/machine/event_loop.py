@@ -51,9 +51,37 @@ class _Task(asyncio.Task[Any]):
 
 
 class _TimerHandle(asyncio.TimerHandle):
+    """A simulation spends much of its time on timers, so this omits asyncio's debug mode."""
+
     __slots__ = ("timer",)
 
     timer: Timer
+
+    def __init__(
+        self,
+        when: float,
+        callback: Callable[..., object],
+        args: tuple[Any, ...],
+        loop: EventLoop,
+        context: contextvars.Context | None,
+    ) -> None:
+        self._when = when
+        self._callback: Callable[..., object] | None = callback
+        self._args = args
+        self._loop = loop
+        self._context = contextvars.copy_context() if context is None else context
+        self._cancelled = False
+        self._scheduled = False
+        self._repr = None
+        self._source_traceback = None
+
+    def cancel(self) -> None:
+        if self.timer.call is not None:
+            self.timer.call = None
+            self._loop.timers -= 1
+        self._cancelled = True
+        self._callback = None
+        self._args = ()
 
 
 def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
@@ -65,6 +93,8 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
 
     #: the thread that has called `run_forever`
     _owner: Sleeper | None = None
+    #: set by the base class
+    _closed: bool
 
     def __init__(self, process: Process) -> None:
         asyncio.BaseEventLoop.__init__(self)
@@ -199,11 +229,12 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
         """Call a function in the next turn. Any simulated thread may use it."""
-        if self.is_closed():
+        if self._closed:
             raise RuntimeError("Event loop is closed")
         handle = asyncio.Handle(callback, args, self, context)
         self._handles.append(handle)
-        self._scheduler.make_ready(self)
+        if not self.is_ready:
+            self._scheduler.make_ready(self)
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
@@ -216,7 +247,7 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """Call a function at a time of this loop."""
-        if self.is_closed():
+        if self._closed:
             raise RuntimeError("Event loop is closed")
         handle = _TimerHandle(when, callback, args, self, context)
         handle.timer = self._scheduler.call_at(nanoseconds(when), partial(self._on_due, handle))
@@ -227,11 +258,6 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         self.timers -= 1
         self._handles.append(handle)
         self._scheduler.make_ready(self)
-
-    def _timer_handle_cancelled(self, handle: _TimerHandle) -> None:
-        if handle.timer.call is not None:
-            handle.timer.cancel()
-            self.timers -= 1
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """Call a function in a simulated thread."""

@@ -375,7 +375,8 @@ class Machine:
 
     def wall_ns(self) -> int:
         """Return the time of the wall clock, in ns since 1970 UTC."""
-        return self.world.scheduler.now_ns + _WALL_AHEAD_NS + sum(self.clock_errors)
+        wall_ns = self.world.scheduler.now_ns + _WALL_AHEAD_NS
+        return wall_ns + sum(self.clock_errors) if self.clock_errors else wall_ns
 
 
 class Process:

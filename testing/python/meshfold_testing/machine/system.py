@@ -48,6 +48,8 @@ _UNCHANGED: Final = ("_io", "_thread", "_queue", "_signal", "posix", fork.__name
 #: also by threads outside the simulation.
 _OWN_LOCKS: Final = {*sys.stdlib_module_names, *OWN_PACKAGES}
 _REAL_STRFTIME: Final = time.strftime
+_REAL_TIME_NS: Final = time.time_ns
+_REAL_CLOCK_NS: Final = time.clock_gettime_ns
 _REAL_ALL_TASKS: Final = asyncio.all_tasks
 
 
@@ -98,13 +100,11 @@ def _all_tasks(process: Process, loop: Any = None) -> set[asyncio.Task[Any]]:
 #: Each real function, and the one that takes the calling process and then the same arguments.
 _FUNCTIONS: Final[dict[Any, Callable[..., Any]]] = {
     time.time: lambda process: process.machine.wall_ns() / 1e9,
-    time.time_ns: lambda process: process.machine.wall_ns(),
     time.monotonic: _monotonic,
     time.monotonic_ns: _monotonic_ns,
     time.perf_counter: _monotonic,
     time.perf_counter_ns: _monotonic_ns,
     time.clock_gettime: lambda process, clock: _clock_ns(process, clock) / 1e9,
-    time.clock_gettime_ns: _clock_ns,
     time.gmtime: partial(_at_present, time.gmtime),
     time.localtime: partial(_at_present, time.localtime),
     time.ctime: partial(_at_present, time.ctime),
@@ -148,6 +148,16 @@ def _either(real: Callable[..., Any], simulated: Callable[..., Any]) -> Callable
     return staticmethod(call)
 
 
+def _time_ns() -> int:
+    process = current.process
+    return _REAL_TIME_NS() if process is None else process.machine.wall_ns()
+
+
+def _clock_gettime_ns(clock: int, /) -> int:
+    process = current.process
+    return _REAL_CLOCK_NS(clock) if process is None else _clock_ns(process, clock)
+
+
 def _now(process: Process, kind: type[datetime], tz: tzinfo | None = None) -> datetime:
     return kind.fromtimestamp(process.machine.wall_ns() / 1e9, tz)
 
@@ -165,6 +175,9 @@ def _class_method(owner: type, name: str, simulated: Callable[..., Any]) -> tupl
 #: Each real thing that a module may hold, and what stands in for it.
 _STAND_INS: Final[list[tuple[Any, Any]]] = [
     *((real, _either(real, simulated)) for real, simulated in _FUNCTIONS.items()),
+    # Nodes read these clocks so often that `_either` would be too slow.
+    (time.time_ns, staticmethod(_time_ns)),
+    (time.clock_gettime_ns, staticmethod(_clock_gettime_ns)),
     (threading.Lock, threads.Lock),
     (vars(threading)["_allocate_lock"], threads.Lock),
     (queue.SimpleQueue, threads.SimpleQueue),
