@@ -142,6 +142,8 @@ pub(super) struct Arrival {
     time: i64,
     /// Whether that was already ahead where it was first stored.
     is_ahead: bool,
+    /// If its time must not fire the timers of other keys sooner than its writer's clock would: that clock. Otherwise 0.
+    writer_clock: i64,
     /// The watermark by which it is late: that of its own origin, or of all origins if its key is shared.
     pub(super) watermark: i64,
     /// That of its own origin in any case.
@@ -324,6 +326,7 @@ impl Watermarks {
             advances: None,
             time,
             is_ahead: origin.has(AHEAD) && !has_own_time,
+            writer_clock: 0,
             watermark: UNKNOWN,
             own_watermark: UNKNOWN,
             floor: UNKNOWN,
@@ -367,6 +370,12 @@ impl Watermarks {
             // A backlog is older than the events that follow it, so the maximum decays.
             let age = known.published.saturating_sub(time);
             known.age = Some(age.max(known.age.map_or(0, |age| age - age / 16)));
+        }
+        if self.clock.fires_early
+            && !(known.is_derived || origin.has(BY_KEY))
+            && crate::key::split(item.key.as_deref()).1.is_some()
+        {
+            arrival.writer_clock = known.published;
         }
         arrival.origin = number;
         (arrival.watermark, arrival.own_watermark) = (known.watermark, known.watermark);
@@ -413,7 +422,7 @@ impl Watermarks {
     #[inline]
     pub(super) fn advance(&mut self, arrival: &Arrival, out: &mut Out) {
         match arrival.advances {
-            Some(number) => self.reach(number, arrival.time, arrival.is_ahead, out),
+            Some(number) => self.reach(number, arrival.time, Some(arrival), out),
             None => self.follow_storage(out),
         }
         self.release_held(out);
@@ -455,7 +464,7 @@ impl Watermarks {
         let number = self.meet(0, item.origin.id, 0, out);
         self.use_input(0);
         let time = clock::whole(&item.value).unwrap_or(item.time);
-        self.reach(number, time, false, out);
+        self.reach(number, time, None, out);
     }
 
     /// Take the progress of an input.
@@ -496,7 +505,7 @@ impl Watermarks {
                 self.pass_merged_for(number, out);
                 if is_plausible && time != UNKNOWN {
                     self.hear_origin(number, out);
-                    self.reach(number, time, false, out);
+                    self.reach(number, time, None, out);
                 }
             }
             News::Writes(key, News::MOVED) if !self.numbers.contains_key(&(port, origin)) => {

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import csv
+import time
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -328,3 +329,35 @@ async def test_an_actor_behind_a_window_of_a_fleet_acts_on_the_first_result_if_t
     (alarm,) = await depot.history(alarms)
     assert (alarm.value, alarm.provisional, alarm.taints) == (True, False, ["STATE_PARTIAL"])
     assert [(event.value, event.provisional) for event in await depot.history(sums)] == [(6, True)]
+
+
+@pytest.mark.parametrize("has_route", [False, True], ids=["one pipeline", "two pipelines"])
+async def test_a_result_is_withdrawn_if_all_its_input_moves_to_another_key(
+    simulated_mesh: SimulatedMesh, has_route: bool
+) -> None:
+    mesh = simulated_mesh
+    fuel = mf.route("{truck}/engine/fuel", int, retention="7d")
+    by_size = mf.route("depot/fuel/by_size", int, retention="7d", latest=True)
+    depot, *trucks = await mesh.start("depot", "truck-1", "truck-2")
+    minutes = depot.pipe(fuel).key_by(lambda _: "all").tumbling_window("1m", aggregate=mf.sum_(), idle="10s")
+    if has_route:
+        minutes.into(TOTALS, name="minutes")
+        minutes = depot.pipe(TOTALS)
+    sized = minutes.key_by(lambda litres: "large" if litres > 10 else "small")
+    await sized.tumbling_window("1m", aggregate=mf.sum_(), idle="10s").into(by_size, name="sizes").ready()
+    await mesh.advance(65 - time.time() % 60)
+
+    async def sizes() -> list[tuple[str | None, int, bool]]:
+        return [(event.key, event.value, event.provisional) for event in await depot.history(by_size)]
+
+    for truck in trucks:
+        await truck.publish(fuel.of(truck.name), 1, until="broker")
+    outage = mesh.disconnect("truck-2")
+    await trucks[1].publish(fuel.of("truck-2"), 20)
+    await mesh.advance(100)
+    assert await sizes() == [("small", 2, True)]
+
+    outage.end()
+    await mesh.advance(100)
+    assert await sizes() == [("large", 22, False)]
+    assert [event.value for event in (await depot.latest(by_size)).values()] == [22]

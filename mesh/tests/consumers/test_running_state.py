@@ -420,3 +420,30 @@ async def test_a_repair_reads_at_most_100_000_events_of_a_key(simulated_mesh: Si
     await simulated_mesh.advance(10)
 
     assert sorted(await _last_totals(depot, 2)) == [(100_001, False), (100_011, True)]
+
+
+TIMERS = {
+    "debounce": (lambda pipe: pipe.debounce("10s"), 12),
+    "session": (lambda pipe: pipe.session_window("10s", aggregate=mf.sum_()), 78),
+    "process": (lambda pipe: pipe.process(_drive, 0, on_timer=_end_tour), 78),
+}
+
+
+@pytest.mark.parametrize(("stage", "expected"), TIMERS.values(), ids=TIMERS)
+async def test_a_clock_that_is_ahead_fires_no_timer_of_another_key(
+    simulated_mesh: SimulatedMesh, stage, expected
+) -> None:
+    flow = mf.route("pump/water/flow", int, retention="1d")
+    app = app_of(lambda node: stage(node.pipe(flow)).into(USED, name="used"))
+    depot, pump = await simulated_mesh.start(("depot", app), "pump")
+    seen = []
+    depot.on(USED, name="display")(seen.append)
+
+    for litres in range(1, 13):
+        await pump.publish(flow, litres, key="inlet", time=time.time_ns() + 40 * SECOND)
+        await pump.publish(flow, litres, key="outlet", time=time.time_ns())
+        await simulated_mesh.advance(5)
+    await simulated_mesh.advance(90)
+
+    assert sorted(seen) == [expected, expected]
+    assert [value for _, value in await rows(depot, USED)] == [expected, expected]

@@ -118,7 +118,7 @@ impl Watermarks {
         let held = self.origins.range(..).filter(|(_, known)| is_held(known));
         for number in held.map(|(number, _)| number).collect::<Vec<_>>() {
             if let Some(time) = (self.origins.get_mut(&number)).and_then(|it| it.paused.take()) {
-                self.reach(number, time, false, out);
+                self.reach(number, time, None, out);
             }
         }
     }

@@ -281,9 +281,16 @@ impl Watermarks {
         self.refresh(port);
     }
 
-    /// Record that an origin has reached a time.
+    /// Record that an origin has reached a time, perhaps `by` an item.
     #[inline]
-    pub(super) fn reach(&mut self, number: u64, mut time: i64, is_ahead: bool, out: &mut Out) {
+    pub(super) fn reach(
+        &mut self,
+        number: u64,
+        mut time: i64,
+        by: Option<&Arrival>,
+        out: &mut Out,
+    ) {
+        let (is_ahead, writer_clock) = by.map_or((false, 0), |it| (it.is_ahead, it.writer_clock));
         if self.now < self.state.limits_end_at
             && let Some(known) = self.origins.get(&number)
             && self.was_ahead((known.port, known.id.writer()), time)
@@ -314,6 +321,10 @@ impl Watermarks {
             time = confirmed;
         } else {
             known.deferred = None;
+        }
+        // Beyond that distance, it is the writer's clock that is behind.
+        if writer_clock != 0 && time <= writer_clock.saturating_add(SKEW_MAX) {
+            time = time.min(writer_clock);
         }
         if let Some(reached) = &mut known.paused {
             if time > *reached && !self.declared.is_empty() {
@@ -384,7 +395,7 @@ impl Watermarks {
             *time <= arrival || max.is_none_or(|max| known.ahead.admits(max, *time, arrival))
         };
         if let Some(time) = credible.filter(admits) {
-            self.reach(number, time, false, out);
+            self.reach(number, time, None, out);
         }
         if let Some(known) = self.origins.get_mut(&number) {
             known.deferred = is_ahead.then_some(arrival);

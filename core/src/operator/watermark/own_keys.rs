@@ -53,7 +53,7 @@ impl Watermarks {
         }
         let number = self.number_of(port, id, 0, out);
         if least != UNKNOWN {
-            self.reach(number, least.saturating_add(self.clock.behind), false, out);
+            self.reach(number, least.saturating_add(self.clock.behind), None, out);
         }
     }
 

@@ -274,7 +274,7 @@ impl Watermarks {
             if is_paused {
                 known.paused.get_or_insert(UNKNOWN);
             } else if let Some(time) = known.paused.take() {
-                self.reach(number, time, false, out);
+                self.reach(number, time, None, out);
             }
         }
     }
@@ -304,7 +304,7 @@ impl Watermarks {
         let number = self.number_of(writer.0, writer.1.origin(is_shared.into()), 0, out);
         self.pass_merged(out);
         if !self.clock.has_own_time() {
-            self.reach(number, since.min(out.arrival()), false, out);
+            self.reach(number, since.min(out.arrival()), None, out);
         }
         self.follow_unread(writer.0, Some(self.watermark_of(number)), out);
     }

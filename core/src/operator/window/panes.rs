@@ -477,6 +477,9 @@ impl<S: Shape> Windowed<S> {
             }
             summary = Some(Summary::empty(&self.content, known.blank.clone()));
         }
+        if summary.is_none() {
+            self.withdraw_shown(key, open, pane, out);
+        }
         let Some(entry) = self.keys.get_mut(key) else {
             return false;
         };

@@ -6,7 +6,9 @@
 //!
 //! With `update_every`, an open window also has one that long after it has changed. That does not count as `shown`.
 
-use super::{Pane, Shape, Windowed};
+use super::{Open, Pane, Shape, Windowed};
+use crate::event::Tag;
+use crate::gap::{Cause, Scope};
 use crate::operator::keyed::Key;
 use crate::operator::watermark::{NOTHING, SECOND};
 use crate::operator::{Item, Out};
@@ -109,6 +111,16 @@ impl<S: Shape> Windowed<S> {
         };
         slice.updates.retain(|item| item.result != id);
         self.note_change(&key, place.1, now);
+    }
+
+    /// Have a repair withdraw the provisional result of a window that ends without items.
+    pub(super) fn withdraw_shown(&self, key: &Key, open: &Open, pane: Pane, out: &mut Out) {
+        let signal = self.watermarks.signal;
+        let may_be_shown = pane.end <= open.provisional.shown || self.update_every.is_some();
+        if self.is_provisional && may_be_shown && signal.has_repairs() {
+            let (scope, times) = (Scope::Key(key.clone()), (pane.end, pane.end));
+            signal.invalidate(Cause::Late, scope, times, Tag::default(), out);
+        }
     }
 
     /// Emit a provisional result of the first window of a key that has had none, if `is_due`. Returns whether it is.
