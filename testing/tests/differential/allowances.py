@@ -23,7 +23,7 @@ from testing.tests.differential.losses import (
 )
 from testing.tests.differential.oracle import Row, Stage, results
 from testing.tests.differential.outputs import BILLS_COPY, REPLAY, Output
-from testing.tests.differential.pipelines import RUNNING, SORTED, TIME_WINDOWS, TIMERS, has_mixed_order
+from testing.tests.differential.pipelines import RUNNING, SORTED, TIMERS, has_mixed_order
 from testing.tests.differential.plan import COPY, UNDECLARED, VICTIM, Fault, Plan, Reading
 
 _EVERYWHERE: Final = Span(None, -inf, inf)
@@ -221,7 +221,9 @@ def _late(output: Output) -> list[Span]:
 def _unrepaired(output: Output) -> list[Span]:
     if output.is_repaired:
         return []
-    return [*_too_early(output), *(() if output.plan.is_rewound_at_end else _late(output))]
+    # A rewind sorts late input, but behind a route, that input has become corrections.
+    is_sorted = output.plan.is_rewound_at_end and len(output.chain) == 1
+    return [*_too_early(output), *(() if is_sorted else _late(output))]
 
 
 def _behind_gaps(output: Output) -> list[Span]:
@@ -341,11 +343,6 @@ def _too_early(output: Output) -> list[Span]:
     return [span for span in _early(output) if not (is_prompt and plan.clocks[span.device or ""] == "right")]
 
 
-def _moving(output: Output) -> list[Span]:
-    stages = output.stages
-    return [_EVERYWHERE] * (len(stages) > 2 and stages[-3].kind in TIME_WINDOWS and stages[-2].by == "parity")
-
-
 def _reordered(output: Output) -> list[Span]:
     is_exposed = output.name.startswith("live") or output.has("lookup")
     return [_EVERYWHERE] * (is_exposed and any(_refilled(output.plan)))
@@ -443,12 +440,6 @@ ALLOWANCES: Final = (
         "after its clock is set back, the other keys of a device are ahead, so `debounce` waits for nothing",
         (Flaw.EARLY,),
         _set_back,
-    ),
-    Allowance(
-        "bug",
-        "a provisional result gets no final one if all its input has moved to another key",
-        (Flaw.PROVISIONAL,),
-        _moving,
     ),
     Allowance(
         "limit",

@@ -155,6 +155,11 @@ def test_a_rewind_after_an_edit_and_a_backfill_agrees_with_the_oracle(check) -> 
     check("edits")
 
 
+@pytest.mark.seeds([1_230_001], new=0)
+def test_a_repair_keeps_the_order_of_states_with_equal_times(check) -> None:
+    check("edits")
+
+
 @pytest.mark.seeds([6], new=30)
 def test_deploys_in_a_mesh_agree_with_the_oracle_without_a_rewind(check) -> None:
     check("mesh", "edits")

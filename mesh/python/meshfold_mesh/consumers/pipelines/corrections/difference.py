@@ -1,13 +1,15 @@
 """Compares recomputed results with the stored ones. This module uses no network and no clock."""
 
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple, cast
 
 from meshfold_core.model.event import Event
+from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.keys import FullKey
 from meshfold_core.model.registry import Taint
+from meshfold_core.model.versions import first_id
 from meshfold_mesh.consumers.ranges import span_of
 
 __all__ = (
@@ -24,6 +26,7 @@ __all__ = (
 TOLERANCE: Final = 1e-9
 
 type _Place = tuple[FullKey, int, int | None]
+type _Pairs = Iterator[tuple[Event[Any] | None, Event[Any] | None]]
 
 
 class Change(NamedTuple):
@@ -87,9 +90,18 @@ def has_same_value(stored: Event[Any], result: Event[Any]) -> bool:
     return _are_close(schema.plain(stored.value), schema.plain(result.value))
 
 
-def _pairs(
-    stored: list[Event[Any]], results: list[Event[Any]]
-) -> Iterator[tuple[Event[Any] | None, Event[Any] | None]]:
+def _pairs_in_order(stored: list[Event[Any]], results: list[Event[Any]]) -> _Pairs:
+    """Pair the events of one place so that their order stays. A replacement keeps that of its original."""
+    left = deque(results)
+    if len(stored) > 1:
+        stored = sorted(stored, key=lambda event: parse_event_id(first_id(event))[-1])
+    for at, event in enumerate(stored):
+        is_surplus = len(stored) - at > len(left) and not (left and has_same_value(event, left[0]))
+        yield event, None if is_surplus else left.popleft()
+    yield from ((None, result) for result in left)
+
+
+def _pairs(stored: list[Event[Any]], results: list[Event[Any]]) -> _Pairs:
     """Pair the events of one place: first those with equal payloads, then close values, then any."""
     by_payload = defaultdict[bytes | None, list[Event[Any]]](list)
     for event in reversed(stored):
@@ -113,14 +125,19 @@ def _pairs(
     yield from ((None, result) for result in changed[len(left) :])
 
 
-def changes_between(stored: Iterable[Event[Any]], results: Iterable[Event[Any]]) -> Iterator[Change]:
-    """Yield what turns the stored results into the recomputed ones, in the order of their times."""
+def changes_between(
+    stored: Iterable[Event[Any]], results: Iterable[Event[Any]], *, are_states: bool = False
+) -> Iterator[Change]:
+    """Yield what turns the stored results into the recomputed ones, in the order of their times.
+
+    :param are_states: whether they are those of a running state, whose order matters even at equal times
+    """
     places = defaultdict[_Place, tuple[list[Event[Any]], list[Event[Any]]]](lambda: ([], []))
     for side, events in enumerate((stored, results)):
         for event in events:
             places[_place(event)][side].append(event)
     for place in sorted(places, key=lambda place: place[1]):
-        for before, after in _pairs(*places[place]):
+        for before, after in (_pairs_in_order if are_states else _pairs)(*places[place]):
             if before is None:
                 assert after is not None
                 yield Change("addition", after)

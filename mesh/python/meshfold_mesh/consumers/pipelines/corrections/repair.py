@@ -283,7 +283,8 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
     _note_rest(
         plan, outcome, recomputed, (own for own in recomputed.results if is_invalid(own) and not is_due(own))
     )
-    changes = list(changes_between(filter(is_due, stored.events), filter(is_due, recomputed.results)))
+    due = filter(is_due, stored.events), filter(is_due, recomputed.results)
+    changes = list(changes_between(*due, are_states=plan.reach.emits_states))
     _decide(plan, outcome, changes, recomputed, inputs, stored)
     if plan.rewound is not None:
         outcome.changes = for_rewind(outcome.changes, changes, stored, plan.rewound)

@@ -156,11 +156,12 @@ class ReplayComparison:
     ) -> None:
         state = self._state
         reach = state.repairs.reach_of(output.route.address)
+        are_states = reach is not None and reach.emits_states
         for part, events in output.slices(selected):
             stored = await store.read_results(output.route, part)
             stored = stored._replace(events=list(filter(is_selected, stored.events)))
             results = list(filter(is_selected, events))
-            changes = _changes(stored.events, results)
+            changes = _changes(stored.events, results, are_states=are_states)
             decided = self._permitted(output, changes, stored)
             permitted = set(map(id, decided))
             left = [own for own in changes if id(own) not in permitted and own.stored is not None]
@@ -175,7 +176,7 @@ class ReplayComparison:
                 earlier = part._replace(since_ns=min(span_of(own.event)[0] for own in outcome.changes))
                 withdrawn = await store.read_withdrawals(output.route, earlier)
                 outcome.changes = with_earlier_versions(outcome.changes, withdrawn)
-            if reach is not None and reach.emits_states:
+            if are_states:
                 is_last = part.until_ns == LAST_NS and len(decided) == len(changes)
                 after = last_by_key(results if is_last else ())
                 outcome.changes, outcome.present = with_present(
@@ -246,7 +247,9 @@ class ReplayComparison:
         self._state.recorder.report(output.route, news)
 
 
-def _changes(stored: Sequence[Event[Any]], results: Sequence[Event[Any]]) -> list[Change]:
+def _changes(
+    stored: Sequence[Event[Any]], results: Sequence[Event[Any]], *, are_states: bool
+) -> list[Change]:
     """Return what turns the stored results into those of a replay, which has every update of a window."""
     final = [own for own in results if not own.provisional]
     closed = {(key_text(own), own.time) for own in final}
@@ -256,7 +259,7 @@ def _changes(stored: Sequence[Event[Any]], results: Sequence[Event[Any]]) -> lis
     def is_open(event: Event[Any]) -> bool:
         return event.provisional and (key_text(event), event.time) in updates
 
-    changes = changes_between((own for own in stored if not is_open(own)), final)
+    changes = changes_between((own for own in stored if not is_open(own)), final, are_states=are_states)
     return [*changes, *updates_between(filter(is_open, stored), updates.values())]
 
 
