@@ -15,7 +15,7 @@ use meshfold_core::operator::batch_run::BATCH_PRODUCER;
 use meshfold_core::operator::invalid::FinalTimes;
 use meshfold_core::operator::reach::{Bounds, Memory, Order, Reach};
 use meshfold_core::operator::traits::Traits;
-use meshfold_core::origin::{DERIVED, STAND_IN, SUCCESSOR};
+use meshfold_core::origin::{DERIVED, OriginId, STAND_IN, STORE, SUCCESSOR};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -87,14 +87,20 @@ pub(crate) fn final_times(
     Ok(times_of(graph.state().engine.final_times(route, &scope)))
 }
 
-/// Return a number for each origin that a result has waited for. Empty if it does not name all that have written its key.
+/// Return a number for each origin that a result names, and whether it has waited for further ones that have ended.
 #[pyfunction]
-pub(crate) fn result_origins(result: &Event) -> Vec<u64> {
+pub(crate) fn result_origins(result: &Event) -> (Vec<u64>, bool) {
     let origin = &result.inner.origin;
-    if !origin.has(DERIVED) || origin.has(STAND_IN | SUCCESSOR) {
-        return Vec::new();
+    if !origin.has(DERIVED) || origin.has(STAND_IN) {
+        return (Vec::new(), true);
     }
-    origin.ids().map(|id| id.source ^ id.name).collect()
+    // Whether it has also waited for unread events depends on when it was computed.
+    let routes = result.inner.parents.iter().map(|parent| parent.route);
+    let unread = routes.map(|route| OriginId::remote(route, STORE, 0).in_output().source);
+    let unread: HashSet<_> = unread.collect();
+    let writers = origin.ids().filter(|id| !unread.contains(&id.source));
+    let numbers = writers.map(|id| id.source ^ id.name);
+    (numbers.collect(), origin.has(SUCCESSOR))
 }
 
 /// Let the windows of an output begin after these times of their full keys. Returns those that are within a window.

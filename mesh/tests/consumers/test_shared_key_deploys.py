@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.consumers.test_repairs import FLEET, SECOND, Shop
+from mesh.tests.consumers.test_repairs import FLEET, SALES, SECOND, Shop, app_of
 from mesh.tests.consumers.test_version_cuts import Stages, edited, output, sums
-from meshfold.testing import SimulatedMesh
+from meshfold.testing import SimulatedMesh, SimulatedSource
 
 pytestmark = pytest.mark.slow
 
@@ -117,4 +117,42 @@ async def test_a_successor_repeats_no_window_that_was_never_reported(simulated_m
 
     assert await rows(shop, books, "same") == [(59, 1), (119, 2), (119, 100), (179, 4)]
     assert await rows(shop, books, "narrower") == [(119, 3), (119, 100), (179, 4)]
+    assert not await with_gaps(books, edits)
+
+
+async def test_each_key_of_a_source_continues_after_its_own_last_result(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    def merged(stages: Stages) -> Stages:
+        return lambda pipe: stages(pipe).key_by(lambda _: "all")
+
+    edits = {
+        "aggregate": (merged(sums("1m")), merged(counts("1m"))),
+        "narrower": (merged(sums("2m")), merged(sums("1m"))),
+    }
+    shop = Shop(simulated_mesh)
+    meters = SimulatedSource()
+    till = app_of(lambda node: node.source("meters", meters.connector(replays=True), into=SALES))
+    _, books = await simulated_mesh.start(("till", till), ("books", edited(0, edits, SALES)))
+
+    async def measure(key: str, *readings: tuple[int, int]) -> None:
+        for second, value in readings:
+            meters.send(value, key=key, time=shop.at(second))
+        await simulated_mesh.advance(5)
+
+    await measure("slow", (30, 100), (90, 200))
+    await measure("fast", (30, 1), (90, 2), (150, 4), (270, 8))
+    books = await simulated_mesh.restart(books, edited(1, edits, SALES))
+    for key in ("slow", "fast"):
+        await measure(key, (900, 0))
+
+    assert await rows(shop, books, "aggregate") == [
+        (59, 1),
+        (59, 100),
+        (119, 1),
+        (119, 2),
+        (179, 4),
+        (299, 1),
+    ]
+    assert await rows(shop, books, "narrower") == [(59, 100), (119, 3), (119, 200), (239, 4), (299, 8)]
     assert not await with_gaps(books, edits)

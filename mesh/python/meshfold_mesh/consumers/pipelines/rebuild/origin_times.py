@@ -35,17 +35,17 @@ class OriginTimes(msgspec.Struct, omit_defaults=True):
 
     #: by origin: that of the last one which names it
     named_ns: dict[int, int] = {}
-    #: that of the last one whose origins are not known
+    #: that of the last one that does not name all its origins
     unnamed_ns: int = FIRST_NS
     #: Whether this version may close other windows than the earlier one, or close them at other times.
     is_retimed: bool = False
 
     def add(self, result: Event[Any]) -> None:
         """Record a final result of the earlier version."""
-        origins = result_origins(result)
+        origins, has_ended = result_origins(result)
         for origin in origins:
             self.named_ns[origin] = max(result.time, self.named_ns.get(origin, FIRST_NS))
-        if not (origins or result.replaces):
+        if (has_ended or not origins) and not result.replaces:
             self.unnamed_ns = max(self.unnamed_ns, result.time)
 
     def trim(self, count: int) -> None:
@@ -62,16 +62,24 @@ class OriginTimes(msgspec.Struct, omit_defaults=True):
         :param key_ns: the time of the last earlier result with its key
         :param is_replayed: whether a rebuild has closed its window
         """
-        times_ns = [self.named_ns.get(own, FIRST_NS) for own in result_origins(result) if self.named_ns]
-        if times_ns and result.time <= min(times_ns):
+        origins, has_ended = result_origins(result)
+        # The origin that has ended may be one with input, or may only have stood for a backlog.
+        if not self.named_ns or (has_ended and len({own[:3:2] for own in result.parent_ranges}) != 1):
+            origins = []
+        times_ns = [self.named_ns.get(own, FIRST_NS) for own in origins]
+        if times_ns and result.time <= min(times_ns) and not has_ended:
             return Place("earlier", None, True)
         if not (self.is_retimed or is_replayed):
             # Its window was open in the earlier version too.
             return Place("later", None, False)
-        doubted_ns = FIRST_NS if key_ns is None else min(key_ns, self.unnamed_ns) if times_ns else key_ns
+        doubted_ns = FIRST_NS if key_ns is None else key_ns
+        if times_ns and self.is_retimed:
+            doubted_ns = min(doubted_ns, self.unnamed_ns)
         last_ns = max([doubted_ns, *times_ns])
+        # A replay can name an origin that no earlier result has named, although all have waited for it.
+        is_unknown = result.time <= (last_ns if is_replayed or has_ended else doubted_ns)
         return Place(
-            "unknown" if result.time <= doubted_ns else "later",
+            "unknown" if is_unknown else "later",
             last_ns if self.is_retimed and last_ns > FIRST_NS else None,
             min(times_ns, default=doubted_ns) > FIRST_NS,
         )
