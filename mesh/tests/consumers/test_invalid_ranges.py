@@ -60,3 +60,15 @@ def test_a_key_that_stays_invalid_waits_longer_up_to_a_limit() -> None:
     assert waits == [min(2**number * SECOND, WAIT_NS_MAX) for number in range(9)]
     ranges.add(invalid(b"flood", "coffee", 0), now_ns + 2 * WAIT_NS_MAX)
     assert ranges.next_ns == now_ns + 2 * WAIT_NS_MAX + SECOND
+
+
+def test_a_range_that_waits_for_lost_input_delays_no_other() -> None:
+    ranges = InvalidRanges()
+    lost = invalid(b"truck", "heat", 0)
+    lost.attempts = 2
+    ranges.add(lost, 0, wait_ns=300 * SECOND)
+    ranges.add(late := invalid(b"truck", "heat", 10**12), 0)
+
+    assert ranges.take(SECOND, lambda _: 1) == [late]
+    ranges.finish()
+    assert ranges.next_ns == 300 * SECOND

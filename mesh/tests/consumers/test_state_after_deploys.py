@@ -1,5 +1,6 @@
 """What a deploy or a closed period leaves of the past keeps no alarm on, and no reader waiting."""
 
+import asyncio
 import time
 
 import pytest
@@ -7,6 +8,8 @@ import pytest
 import meshfold as mf
 from mesh.tests.consumers.test_repairs import app_of
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.consumers.pipelines.corrections.repair import repair
+from meshfold_mesh.consumers.pipelines.running import repair_runner
 
 pytestmark = pytest.mark.slow
 
@@ -198,3 +201,24 @@ async def test_no_result_of_an_earlier_version_stays_provisional(simulated_mesh:
 
     assert {name: await rows(routes[name]) for name in edits} == {name: edits[name][2] for name in edits}
     assert "gaps" not in str((await simulated_mesh.status()).warnings)
+
+
+async def test_a_repair_that_was_held_up_does_not_delay_the_next_for_minutes(
+    simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delays_s = [20.0]
+
+    async def slow_repair(plan, store):
+        await asyncio.sleep(delays_s.pop() if delays_s else 0)
+        return await repair(plan, store)
+
+    monkeypatch.setattr(repair_runner, "repair", slow_repair)
+    sums = app_of(lambda node: node.pipe(HEAT).tumbling_window("10m", aggregate=mf.sum_()).into(SUMS))
+    truck = await Truck().start(simulated_mesh, sums)
+    for minute in (30, 5):
+        await truck.send(minute, reefer=1)
+    await simulated_mesh.advance(22)
+    await truck.send(15, reefer=2)
+    await simulated_mesh.advance(12)
+
+    assert await truck.rows(SUMS) == {9: 1, 19: 2}

@@ -63,6 +63,11 @@ class Invalid(msgspec.Struct, array_like=True, eq=False):
         """What ranges must have in common to be merged."""
         return self.output, self.state == "open", self.producer == REWOUND
 
+    @property
+    def paced_with(self) -> tuple[bytes, Keys, bool]:
+        """What ranges have in common that wait together. A repetition must not delay a first attempt."""
+        return self.producer, self.results.keys, self.attempts > 0
+
     def include(self, other: Invalid) -> None:
         """Extend it to another range of its `kind`."""
         self.results = self.results.union(other.results)
@@ -92,7 +97,7 @@ class InvalidRanges:
         self._count = 0
         #: those of the present repair
         self.taken: list[Invalid] = []
-        self._paces: dict[tuple[bytes, Keys], _Pace] = {}
+        self._paces: dict[tuple[bytes, Keys, bool], _Pace] = {}
         #: by producer: the number of the last repair that it had its turn in
         self._turns: dict[bytes, int] = {}
         self._repairs = 0
@@ -119,7 +124,7 @@ class InvalidRanges:
         """
         if invalid.producer == REWOUND and invalid.state == "open":
             invalid.producer = b""
-        name = invalid.producer, invalid.results.keys
+        name = invalid.paced_with
         pace = self._paces.get(name)
         if wait_ns is not None:
             self._paces[name] = _Pace(WAIT_NS_MIN, now_ns + wait_ns)
@@ -128,7 +133,7 @@ class InvalidRanges:
             wait_ns = min(2 * pace.wait_ns, WAIT_NS_MAX) if pace and is_repeated else WAIT_NS_MIN
             self._paces[name] = _Pace(wait_ns, now_ns + wait_ns)
         if len(self._paces) > 4 * RANGES_MAX:
-            used = {(own.producer, own.results.keys) for own in (invalid, *self)}
+            used = {own.paced_with for own in (invalid, *self)}
             self._paces = {name: own for name, own in self._paces.items() if name in used}
         self._insert(invalid)
         while self._count > RANGES_MAX:
@@ -136,7 +141,7 @@ class InvalidRanges:
 
     def _has_due(self, new: Invalid) -> bool:
         group = self._groups.get((new.output, new.results.keys), ())
-        return any(own.state != "open" and own.producer == new.producer for own in group)
+        return any(own.state != "open" and own.paced_with == new.paced_with for own in group)
 
     def _insert(self, new: Invalid) -> None:
         group = self._groups[new.output, new.results.keys]
@@ -219,7 +224,7 @@ class InvalidRanges:
     def _ready_ns(self, invalid: Invalid) -> float:
         if invalid.state == "open":
             return math.inf
-        pace = self._paces.get((invalid.producer, invalid.results.keys))
+        pace = self._paces.get(invalid.paced_with)
         return 0 if pace is None or invalid.state == "awaited" else pace.at_ns
 
     @property

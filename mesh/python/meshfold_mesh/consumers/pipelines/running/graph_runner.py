@@ -119,6 +119,7 @@ class GraphRunner(TaskRunner):
             steps.between_steps,
             self._wake.set,
             lambda: inputs.revisions.has_backlog,
+            lambda: inputs.caught_up,
         )
         self._differences = DifferenceLists(context, graph, checkpoints, self.commit)
         #: set by the first response of the voters, and by each checkpoint

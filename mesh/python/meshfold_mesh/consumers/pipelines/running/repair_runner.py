@@ -29,6 +29,8 @@ _log = get_logger("meshfold.mesh")
 #: Repairs get at most this share of the time, and those of a rewind the second.
 SHARE: Final = 0.2
 REWIND_SHARE: Final = 0.5
+#: The longest pause in seconds while no new event waits. A repair may have spent its own time waiting.
+IDLE_PAUSE_S: Final = 10.0
 #: Seconds between two checks of the ranges that are open, and before a repair that has failed is repeated.
 CHECK_S: Final = 1.0
 RETRY_S: Final = 5.0
@@ -40,6 +42,7 @@ class RepairRunner:
     :param between_steps: the lock under which the task may be changed
     :param wake: has the runner of the task ask for `due_s`
     :param has_backlog: see `InputRevisions.has_backlog`
+    :param is_caught_up: returns whether the task has read all its input
     """
 
     def __init__(
@@ -50,6 +53,7 @@ class RepairRunner:
         between_steps: asyncio.Lock,
         wake: Callable[[], object],
         has_backlog: Callable[[], bool],
+        is_caught_up: Callable[[], bool],
     ) -> None:
         self._context = context
         self._state = state
@@ -58,6 +62,7 @@ class RepairRunner:
         self._between_steps = between_steps
         self._wake = wake
         self._has_backlog = has_backlog
+        self._is_caught_up = is_caught_up
         self._now = context.scope.loop.time
         #: the repair that the last capture has begun, and those whose checkpoint is stored
         self._begun: tuple[RepairPlan, CheckpointStore] | None = None
@@ -65,6 +70,8 @@ class RepairRunner:
         #: by the clock of the event loop: no repair begins before that, and no check of the open ranges
         self._free_s = 0.0
         self._check_s = 0.0
+        #: the same as `_free_s`, while the task has caught up
+        self._idle_free_s = 0.0
         #: whether the graph has had input since that check
         self.has_news = True
         self._error = ""
@@ -106,7 +113,8 @@ class RepairRunner:
         if not self._repairs.invalid or self._is_replaying or not (self.knows_closed_time or self._is_local):
             return math.inf
         due_s = self._repairs.due_s
-        return due_s if self._repairs.invalid.taken else max(due_s, self._free_s - self._now())
+        free_s = min(self._free_s, self._idle_free_s) if self._is_caught_up() else self._free_s
+        return due_s if self._repairs.invalid.taken else max(due_s, free_s - self._now())
 
     def begin(self, offset: ReaderOffset | None) -> None:
         """Begin a repair if one is due, as of the checkpoint that is being captured."""
@@ -115,7 +123,7 @@ class RepairRunner:
             return
         if not state.task.is_idle() or state.task.is_paused():
             # Some results of the input so far are still to come.
-            self._free_s = self._now() + CHECK_S / 10
+            self._free_s = self._idle_free_s = self._now() + CHECK_S / 10
         elif (plan := self._repairs.begin(state.commands.gaps.doubtful())) is not None:
             store = CheckpointStore(self._context, state, offset, plan.results.until_ns)
             self._begun = plan, store
@@ -158,6 +166,7 @@ class RepairRunner:
             self._error = ""
             share = SHARE if plan.rewound is None else REWIND_SHARE
             self._free_s = self._now() + (self._now() - began_s) * (1 / share - 1)
+            self._idle_free_s = self._now() + IDLE_PAUSE_S
             async with self._between_steps:
                 if self._repairs.invalid.taken:
                     self._end(plan, outcome)
