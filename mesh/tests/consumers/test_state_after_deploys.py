@@ -222,3 +222,31 @@ async def test_a_repair_that_was_held_up_does_not_delay_the_next_for_minutes(
     await simulated_mesh.advance(12)
 
     assert await truck.rows(SUMS) == {9: 1, 19: 2}
+
+
+async def test_no_window_of_a_closed_output_mixes_two_versions(simulated_mesh: SimulatedMesh) -> None:
+    late = mf.route("office/results/late", int, retention="30d")
+    routes = {name: mf.route(f"office/results/{name}-bills", int, retention="30d") for name in "abc"}
+
+    def version(price: int):
+        def declare(node: mf.Node) -> None:
+            def bills(**options):
+                cents = node.pipe(HEAT).map(lambda count: count * price)
+                return cents.tumbling_window("10m", aggregate=mf.sum_(), **options)
+
+            bills(late=late).into(routes["a"], name="late")
+            bills(idle="1d").results("first").into(routes["b"], name="first")
+            bills().into(routes["c"], name="closed", closed_after="0s")
+
+        return app_of(declare)
+
+    truck = await Truck().start(simulated_mesh, version(2))
+    for minute, count in ((5, 10), (15, 100), (6, 7)):
+        await truck.send(minute, reefer=count)
+    await truck.deploy(version(3))
+    for minute, count in ((16, 1), (25, 0)):
+        await truck.send(minute, reefer=count)
+    await simulated_mesh.advance(5)
+
+    assert [await truck.rows(route) for route in routes.values()] == [{9: 20, 19: 303}] * 3
+    assert await truck.rows(late) == {6: 14}

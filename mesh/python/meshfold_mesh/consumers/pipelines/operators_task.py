@@ -47,6 +47,7 @@ from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
     source_digests,
     window_widths,
 )
+from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import SavedOperators
 from meshfold_mesh.consumers.pipelines.steps.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.steps.step_planner import EVENTS_MAX, GROWTH, STEP_S
@@ -321,7 +322,8 @@ def pipeline_spec(
 
     def make(context: TaskContext) -> OperatorsTask:
         siblings = (ProducerId.of_task(TaskName(options.name, name), context.group) for name in others)
-        return OperatorsTask(context, wiring, [sibling.producer(b"") for sibling in siblings])
+        producers = [sibling.producer(b"") for sibling in siblings]
+        return OperatorsTask(context, wiring, producers, is_closed=options.closed_after_ns == 0)
 
     has_live_events = not wiring.table_inputs.issuperset(wiring.live_inputs)
     return TaskSpec(
@@ -357,9 +359,17 @@ class OperatorsTask(Task):
     """A task whose state consists of each operator's state, by name, and the latest event of each route.
 
     :param siblings: the producers of the other partitions
+    :param is_closed: see `Reach`
     """
 
-    def __init__(self, context: TaskContext, wiring: OperatorWiring, siblings: Sequence[bytes] = ()) -> None:
+    def __init__(
+        self,
+        context: TaskContext,
+        wiring: OperatorWiring,
+        siblings: Sequence[bytes] = (),
+        *,
+        is_closed: bool = False,
+    ) -> None:
         super().__init__(context)
         self._is_shreddable = context.is_shreddable
         self._is_cleared = False
@@ -404,11 +414,14 @@ class OperatorsTask(Task):
         self._attempts = StepAttempts(context, savepoints, hooks, actors.policies, listed_under)
         #: how many results of actors the next step may deliver
         self._results_max = 1
+        inputs = (*wiring.inputs, *wiring.live_inputs)
+        reach_of = partial(Reach, self._graph, inputs, has_side_effects=False, is_closed=is_closed)
         self._operators = SavedOperators(
             context,
             hooks.initial,
-            (*wiring.inputs, *wiring.live_inputs),
+            inputs,
             wiring.outputs,
+            closed=[route for route in wiring.reported_outputs if reach_of(route).outcome == "closed"],
             has_side_effects=actors.has_side_effects,
         )
         if self._operators.dropped:

@@ -14,11 +14,13 @@ from meshfold_mesh.consumers.pipelines.analysis.code_digest import code_digest
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_native import notes
 
-__all__ = ("key_digests", "program_digest")
+__all__ = ("key_digests", "program_digest", "window_digests")
 
 #: The functions of an actor that are none of its stages.
 _HOOKS: Final = ("failed", "state", "wake", "tick")
 _KEYS: Final = ("key", "key_per_device", "key_of_writers")
+#: What the stages keep whose state belongs to open windows alone.
+_OF_WINDOWS: Final = ("nothing", "progress", "window", "session")
 
 
 def _stages(installed: Installed) -> list[object]:
@@ -60,3 +62,20 @@ def program_digest(graph: Graph, wiring: Dependencies, outputs: Sequence[Route[A
             ends = [route.address if route in outputs else "" for route in note.routes]
             digests.append(digest((settings, code, ends)))
     return digest(sorted(digests))
+
+
+def window_digests(graph: Graph, wiring: Dependencies, outputs: Iterable[Route[Any]]) -> dict[str, bytes]:
+    """Return a `program_digest` for each window before those outputs that depend on no other state."""
+    digests: dict[str, bytes] = {}
+    for route in outputs:
+        operators = {name: wiring.operators[name] for name in wiring.upstream([route]).operators}
+        stages = (stage for info in operators.values() for stage in info.stages)
+        if operators.keys().isdisjoint(wiring.actors) and all(
+            own.traits.keeps in _OF_WINDOWS for own in stages
+        ):
+            digests |= {
+                name: program_digest(graph, wiring, [info.sink])
+                for name, info in operators.items()
+                if info.sink is not None and any(stage.traits.is_event_window for stage in info.stages)
+            }
+    return digests

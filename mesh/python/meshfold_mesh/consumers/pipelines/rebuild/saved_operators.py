@@ -4,6 +4,7 @@ Invariants:
 - An operator receives only state that was saved under its name, with the same stages and the same sources.
 - Any other stateful operator is rebuilt. For actors, `actor_changes.py` defines that.
 - So is one behind an edited `key_by` function, but it keeps its state if no replay can rebuild that.
+  The same holds for any edited function before the window of a closed output, which no repair recomputes.
 - An actor that had no state to lose may be replaced or removed.
 - A removed actor that would not be rebuilt keeps its state for a month, so a rollback loses nothing.
 """
@@ -22,11 +23,12 @@ from meshfold_mesh.consumers.pipelines.analysis.actor_changes import (
     ActorChanges,
     ActorDefinition,
     actor_definitions,
+    digest,
 )
 from meshfold_mesh.consumers.pipelines.analysis.dependencies import Dependencies
 from meshfold_mesh.consumers.pipelines.analysis.lookback import is_stateless, rebuilt_from
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import ANNOUNCER
-from meshfold_mesh.consumers.pipelines.analysis.program_digest import key_digests
+from meshfold_mesh.consumers.pipelines.analysis.program_digest import key_digests, window_digests
 from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
     rebuild_needs,
     source_digests,
@@ -53,7 +55,7 @@ _DEFINITION: Final = "definition "
 _ACTOR_DEFINITION: Final = Codec("pipeline.actor_definition", ActorDefinition)
 #: The same for another operator: see `source_digests`.
 _SOURCES: Final = "sources "
-#: See `key_digests`. A checkpoint has them from the level of corrections on.
+#: See `key_digests` and `window_digests`. A checkpoint has them from the level of corrections on.
 _KEYS: Final = "keys "
 _WIDTHS: Final = "window widths"
 _WIDTHS_RECORD: Final = VersionedCodec("pipeline.window_widths", dict[str, int], since=4)
@@ -101,6 +103,7 @@ class SavedOperators:
 
     :param initial: the initial events of the actors' inputs
     :param inputs: the stored and the live ones
+    :param closed: the outputs whose final results never change
     :param has_side_effects: whether a replay would repeat those of an actor
     """
 
@@ -111,6 +114,7 @@ class SavedOperators:
         inputs: Sequence[Route[Any]],
         outputs: Sequence[Route[Any]],
         *,
+        closed: Sequence[Route[Any]],
         has_side_effects: bool,
     ) -> None:
         self._graph = graph = context.graph
@@ -160,7 +164,9 @@ class SavedOperators:
         self._program = _OPERATORS.encode(self._known)
         is_optional = not self.dropped
         self._keys = key_digests(graph, dependencies, stateful)
-        regrouped = self._drop_regrouped(saved, inputs, has_side_effects=has_side_effects)
+        for name, own in window_digests(graph, dependencies, closed).items():
+            self._keys[name] = digest((self._keys.get(name), own))
+        edited = self._drop_edited(saved, inputs, has_side_effects=has_side_effects)
         rebuilt = set(self.dropped)
         kept = [
             name
@@ -176,7 +182,7 @@ class SavedOperators:
         ]
         # A new operator may be a removed one with another name.
         replacing = [name for name in replayed if removed or (name in states and name not in self._empty)]
-        replacing = [name for name in replacing if is_optional or name not in regrouped]
+        replacing = [name for name in replacing if is_optional or name not in edited]
         reasons = [self.dropped[name] for name in replacing if name in states]
         reasons += [f'the operator "{name}" has a saved state, and was replaced' for name in removed]
         old_inputs = [route for route in inputs if route not in context.new_inputs]
@@ -186,15 +192,17 @@ class SavedOperators:
         change = "; ".join(reasons[:REASONS_MAX])
         self.lost = LostState(kept, retimed, change, needs, is_optional) if replayed else None
 
-    def _drop_regrouped(
+    def _drop_edited(
         self, saved: Mapping[str, bytes], inputs: Sequence[Route[Any]], *, has_side_effects: bool
     ) -> list[str]:
-        """Drop the operators in which only a `key_by` function was edited, and return their names."""
+        """Drop the operators whose state only an edited function has outdated, and return their names."""
         edited = {name for name, own in self._keys.items() if saved.get(_KEYS + name, own) != own}
         names = sorted(edited - self.dropped.keys())
         if rebuild_needs(self.dependencies, inputs, names, has_side_effects=has_side_effects).obstacle:
             return []
-        self.dropped |= {name: f'the keys of the operator "{name}" have changed' for name in names}
+        self.dropped |= {
+            name: f'the keys or the functions of the operator "{name}" have changed' for name in names
+        }
         return names
 
     def _widened(self, saved: Mapping[str, bytes], outputs: Sequence[Route[Any]]) -> set[str]:
