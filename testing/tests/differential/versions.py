@@ -27,6 +27,8 @@ _STATELESS: Final = (*_PLAIN, "key_by", "union")
 _PROCESSES: Final = ("buckets", "tours", "sorted_tours")
 #: The windows that have each row at most once.
 _DISJOINT: Final = ("tumbling", "calendar", "session")
+#: The stages whose results wait for the origins of their key.
+_HOLDING: Final = (*TIME_WINDOWS, "session", "debounce", "throttle", "sample", "coalesce_latest")
 #: The stages that have a result for each row, or for each window with rows.
 _DENSE: Final = (
     *("map", "wrong_map", "mark", "key_by", "union", "session", "scan", "sorted_scan", "expiring_scan"),
@@ -122,13 +124,18 @@ class VersionComparison(Comparison):
         untainted = [own for own in later if _PARTIAL not in own.taints]
         # A reading that is read after the deploy may be older than the cut.
         unwindowed = not any(stage.kind in (*TIME_WINDOWS, "session") for stage in new)
-        older = Counter(own for own in whole.elements() if unwindowed and own.time <= cuts.get(own[:2], -1))
+        # So may the window of a slow device, if it shares its key with others.
+        may_precede = unwindowed or _is_regrouped(old) or _is_regrouped(new)
+        older = Counter(own for own in whole.elements() if may_precede and own.time <= cuts.get(own[:2], -1))
         places = Counter(own[:3] for own in whole.elements())
         places.subtract(row_of(own)[:3] for own in (*earlier, *untainted))
         marked = {row_of(own)[:3] for own in later if _PARTIAL in own.taints}
         # An earlier result that is dated far ahead is no cut, but it stays, and has no second one.
         ahead = Counter(row_of(own)[:3] for own in earlier if own.time > cuts.get(row_of(own)[:2], -1))
         lacking = expected - self._final(output.name)
+        if _is_regrouped(new) and _timing(old) == _timing(new) and not _without((*old, *new), _DENSE):
+            unfilled = Counter(own[:3] for own in older.elements()) - Counter(row_of(e)[:3] for e in content)
+            lacking += Counter(own for own in older - self._final(output.name) if own[:3] in unfilled)
         for row in lacking:
             stays = min(lacking[row], ahead[row[:3]])
             lacking[row] -= stays
@@ -293,12 +300,24 @@ class VersionComparison(Comparison):
         has_one_window = all(len(own) <= 1 and not _without(own, TIME_WINDOWS) for own in windows)
         has_late_input = bool(self._allowed(output, Flaw.RECOMPUTED))
         is_dense = not _without((*old, *new), _DENSE) and _has_same_keys(old, new)
-        if has_one_window and is_dense and not (is_offline or has_late_input):
+        # No window begins at the cut of a key that it gets only afterwards.
+        lacks_cut = (_is_regrouped(old) or _is_regrouped(new)) and _timing(old) != _timing(new)
+        if has_one_window and is_dense and not (is_offline or has_late_input or lacks_cut):
             return []
         reach_s = sum(map(delay_s, (*old, *new))) + sum(own.expire_s for own in new)
         # Running state passes the taint of its input on.
         is_lasting = has_late_input and bool(_without(new, (*_STATELESS, *TIME_WINDOWS, "session")))
         return [Span(None, -inf, inf if is_lasting else max(self._seconds(newest_ns), deployed_s) + reach_s)]
+
+
+def _is_regrouped(stages: Sequence[Stage]) -> bool:
+    """Return whether a `key_by` follows the last stage that holds its results."""
+    kinds = [own.kind for own in stages if own.kind in (*_HOLDING, "key_by")]
+    return len(set(kinds)) > 1 and kinds[-1] == "key_by"
+
+
+def _timing(stages: Sequence[Stage]) -> list[Stage]:
+    return [replace(own, fields=0) for own in _without(stages, _PLAIN)]
 
 
 def _has_same_keys(old: Sequence[Stage], new: Sequence[Stage]) -> bool:
