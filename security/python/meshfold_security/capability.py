@@ -7,6 +7,7 @@ checking whether one pattern covers another is always possible and cheap.
 
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from meshfold_core.errors import FrameRejected
@@ -45,6 +46,7 @@ class Capability:
     caveats: tuple[Caveat, ...] = ()
 
 
+@lru_cache(maxsize=1024)
 def check_pattern(pattern: str) -> None:
     """Check that `pattern` is a valid pattern.
 

@@ -37,7 +37,7 @@ class Reader:
 
     def text(self) -> str:
         """Return the next string: a length byte followed by UTF-8."""
-        (size,) = self.unpack(">B")
+        (size,) = self.take(1)
         try:
             return self.take(size).decode()
         except UnicodeDecodeError:

@@ -14,6 +14,7 @@ import os
 import struct
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, Protocol
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -84,7 +85,7 @@ class Link:
     capabilities: tuple[Capability, ...]
     raw: bytes
 
-    @property
+    @cached_property
     def hash(self) -> bytes:
         """SHA-256 of the link."""
         return hashlib.sha256(self.raw).digest()

@@ -107,6 +107,11 @@ def split_packets(data: bytes) -> list[bytes]:
 
 def encode_path(tokens: Sequence[str]) -> bytes:
     """Encode the tokens of a path, each with its length, so that no two paths have the same encoding."""
+    return _encode_path(tuple(tokens))
+
+
+@lru_cache(maxsize=1024)
+def _encode_path(tokens: tuple[str, ...]) -> bytes:
     return b"".join(bytes([len(token)]) + token.encode() for token in tokens)
 
 

@@ -5,6 +5,7 @@ of defence: every node still checks the signatures and grants of what the broker
 """
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.subjects import GROUP, Subjects
@@ -39,6 +40,11 @@ def base_permissions(tag: bytes, subjects: Subjects) -> Permissions:
     )
 
 
+@lru_cache(maxsize=256)
+def _rows_of(actions: Action) -> tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]:
+    return tuple(row for action, row in _TABLE.items() if actions & action)
+
+
 def permissions(
     identity: Identity, grants: Iterable[Grant], subjects: Subjects, voters: Sequence[bytes] = ()
 ) -> Permissions:
@@ -53,14 +59,10 @@ def permissions(
         if capability.actions & Action.OWN:
             publish.add(stored.entries(capability.pattern))
             publish.add(stored.pattern("sp", capability.pattern, own_site=False))
-        for action, (sends, hears) in _TABLE.items():
-            if capability.actions & action:
-                publish |= {
-                    subjects.pattern(frame_class, capability.pattern, own_site=True) for frame_class in sends
-                }
-                subscribe |= {
-                    subjects.pattern(frame_class, capability.pattern, own_site=False) for frame_class in hears
-                }
+        for sends, hears in _rows_of(capability.actions):
+            pattern = capability.pattern
+            publish |= {subjects.pattern(frame_class, pattern, own_site=True) for frame_class in sends}
+            subscribe |= {subjects.pattern(frame_class, pattern, own_site=False) for frame_class in hears}
     tags = [Identity.parse(voter).tag for voter in voters]
     if identity.tag in tags:
         # Every voter admits new nodes, and sends keys, the policy and the voter list.
