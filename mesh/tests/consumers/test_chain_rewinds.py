@@ -374,6 +374,7 @@ async def test_the_command_warns_that_a_refill_has_reordered_a_join(simulated_me
     assert not await warns("totals")
 
 
+@pytest.mark.mesh(grace="7d")
 async def test_a_rewind_reaches_back_further_than_an_origin_is_waited_for(
     simulated_mesh: SimulatedMesh,
 ) -> None:

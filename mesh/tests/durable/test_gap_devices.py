@@ -15,7 +15,9 @@ def summed(pipe: mf.Pipeline[Any, Any], width: str) -> mf.Pipeline[Any, Any]:
     return pipe.tumbling_window(width, aggregate=mf.sum_()).map(int)
 
 
-@pytest.mark.parametrize("cause", ["retired", "clock_step", "offline"])
+@pytest.mark.parametrize(
+    "cause", ["retired", "clock_step", pytest.param("offline", marks=pytest.mark.mesh(grace="4d"))]
+)
 async def test_a_healthy_device_has_no_gap(simulated_mesh: SimulatedMesh, cause: str) -> None:
     async def office_app(node: mf.Node, stop: object) -> None:
         summed(node.pipe(FLEET), "10s").into(COPIES, name="short")

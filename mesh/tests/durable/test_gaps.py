@@ -499,12 +499,13 @@ async def test_results_wait_for_a_backlog_that_a_link_sends_backwards(simulated_
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize(("offline_max", "expected"), [("30d", [3]), ("1h", ["tainted"])])
+@pytest.mark.mesh(grace="4d")
 async def test_results_wait_for_as_long_as_the_link_allows(
     simulated_mesh: SimulatedMesh, offline_max: str, expected: list[object]
 ) -> None:
     mesh = simulated_mesh
     r = COPIES.with_options(retention="60d")
-    centre = await mesh.add_site("centre")
+    centre = await mesh.add_site("centre", grace="4d")
     truck, other = await mesh.start("truck-1", "truck-2")
     await mesh.link(centre, routes=[r.text], options=f'offline_max = "{offline_max}"\nretention = "60d"')
     office = await centre.start(summing(r.at_site("local"), "1d"))

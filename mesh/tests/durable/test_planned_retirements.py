@@ -77,6 +77,7 @@ async def test_a_planned_replacement_leaves_no_mark(
     assert not (await office.history(SUMS)).gaps
 
 
+@pytest.mark.mesh(grace="7d")
 async def test_results_wait_for_a_node_that_has_stopped_within_its_offline_max(
     simulated_mesh: SimulatedMesh,
 ) -> None:

@@ -349,6 +349,7 @@ async def test_a_clock_that_was_ahead_makes_no_reading_late_once_its_times_have_
 
 @pytest.mark.soak_variants
 @pytest.mark.parametrize("end", ["stopped", "killed", "may be offline"])
+@pytest.mark.mesh(grace="7d")
 async def test_only_an_unexpected_silence_taints_a_total(simulated_mesh: SimulatedMesh, end: str) -> None:
     mesh = simulated_mesh
     offline = 'roles.truck.offline_max = "30d"\nnodes.truck = ["edge"]\n' * (end == "may be offline")

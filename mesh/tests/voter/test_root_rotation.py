@@ -131,12 +131,12 @@ async def values(node: mf.Node, route: mf.Route[Any]) -> list[object]:
     return [event.value for event in history]
 
 
-@pytest.mark.mesh(rules=RULES, voters=("v1", "v2", "v3"), grace="1h")
+@pytest.mark.mesh(rules=RULES, voters=("v1", "v2", "v3"), grace="7d")
 async def test_after_a_rotation_the_thief_has_nothing_and_all_others_follow(
     simulated_mesh: SimulatedMesh, tmp_path: Path
 ) -> None:
     mesh = simulated_mesh
-    ship = await mesh.add_site("ship")
+    ship = await mesh.add_site("ship", grace="7d")
     await mesh.link(ship, routes=["office/>"], back=["engine/>"])
     office, *meters = await mesh.start("office", "meter-1", "meter-2", "meter-3")
     engine = await ship.start("engine")
