@@ -118,9 +118,11 @@ async def test_a_snapshot_that_another_node_may_have_published_is_marked(
     assert [(gap.reason, gap.key) for gap in (await reader.history(TAGS)).gaps] == [("repeat", "a")]
 
 
-@pytest.mark.parametrize(("birth", "max_age"), [(0, None), (30, None), (0, "1h")])
+@pytest.mark.parametrize(
+    ("birth", "max_age"), [(0, None), (30, None), (0, 300), pytest.param(0, 3600, marks=pytest.mark.soak)]
+)
 async def test_history_reaches_its_window_although_changes_overtake_it(
-    simulated_mesh: SimulatedMesh, birth: float, max_age: str | None
+    simulated_mesh: SimulatedMesh, birth: float, max_age: int | None
 ) -> None:
     mesh, device = simulated_mesh, Device("snapshot", "history", max_age=max_age)
     reader, start_s = await start(mesh, device)
@@ -132,7 +134,7 @@ async def test_history_reaches_its_window_although_changes_overtake_it(
         await mesh.advance(history_wait.WAIT_S - 5)
         device.send(value, start_s + value, "history")
         device.send(1, time.time(), key="other")
-    await mesh.advance(3700 if max_age else 20)
+    await mesh.advance(max_age + 100 if max_age else 20)
     assert (await results(reader))[0] == (await results(reader, LATER))[0] == (60, False)
 
 

@@ -11,7 +11,9 @@ from mesh.tests.durable.test_producer_progress import stored_reports
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators import savepoints
+from meshfold_mesh.consumers import options
 from meshfold_mesh.consumers.checkpoints import records, round_schedule
+from meshfold_mesh.consumers.pipelines.operators_task import OperatorsTask
 
 pytestmark = pytest.mark.slow
 
@@ -21,6 +23,26 @@ STATE_BYTES = 2**20
 
 def minutes_ago(count: int) -> int:
     return time.time_ns() // MINUTE * MINUTE - count * MINUTE
+
+
+@pytest.fixture(params=[STATE_BYTES // 4, pytest.param(STATE_BYTES, marks=pytest.mark.soak)])
+def state_bytes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
+    monkeypatch.setattr(options, "STATE_BYTES_MIN", request.param)
+    return request.param
+
+
+@pytest.fixture
+def sheddings(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """The result of each attempt to end windows at the state limit."""
+    results: list[object] = []
+    shed = OperatorsTask.shed
+
+    def recording(task: OperatorsTask) -> object:
+        results.append(shed(task))
+        return results[-1]
+
+    monkeypatch.setattr(OperatorsTask, "shed", recording)
+    return results
 
 
 async def test_at_the_state_limit_the_oldest_windows_become_final_after_a_warning(
@@ -55,18 +77,19 @@ async def test_at_the_state_limit_the_oldest_windows_become_final_after_a_warnin
 
 
 async def test_a_window_that_has_ended_at_the_state_limit_never_gets_a_clean_result_later(
-    simulated_mesh: SimulatedMesh,
+    simulated_mesh: SimulatedMesh, state_bytes: int, sheddings: list[object]
 ) -> None:
     mesh = simulated_mesh
     start_ns = minutes_ago(10)
-    keys = [f"meter-{number}" for number in range(6000)]
+    keys = [f"meter-{number}" for number in range(6000 * state_bytes // STATE_BYTES)]
     worker, meters = await mesh.start("worker", "gateway-1")
     sums = worker.pipe(ENERGY).tumbling_window("1m", aggregate=mf.sum_())
-    sums.into(RESULTS, name="sums", failover=True, state_bytes=STATE_BYTES)
+    sums.into(RESULTS, name="sums", failover=True, state_bytes=state_bytes)
     for second in range(4):
         times = [start_ns + second * SECOND] * len(keys)
         await meters.publish_many(ENERGY, [1.0] * len(keys), times=times, keys=keys, until="broker")
         await mesh.advance(5)
+        assert any(sheddings)
     await meters.publish(ENERGY, 1.0, key=keys[0], time=start_ns + 2 * MINUTE)
     await mesh.advance(15)
     results = await meters.history(RESULTS)

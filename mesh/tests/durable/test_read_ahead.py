@@ -139,6 +139,6 @@ async def reads_the_same(mesh: SimulatedMesh) -> int:
 
 
 @pytest.mark.soak_variants
-@pytest.mark.parametrize("seeds", [range(8), range(8, 200)], ids=str)
+@pytest.mark.parametrize("seeds", [range(3), range(3, 200)], ids=str)
 def test_a_bad_entry_fails_alone_and_nothing_else_differs(seeds: range) -> None:
     assert all(simulate(reads_the_same, seed=seed) > 20 for seed in seeds)
