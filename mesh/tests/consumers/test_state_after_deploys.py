@@ -250,3 +250,50 @@ async def test_no_window_of_a_closed_output_mixes_two_versions(simulated_mesh: S
 
     assert [await truck.rows(route) for route in routes.values()] == [{9: 20, 19: 303}] * 3
     assert await truck.rows(late) == {6: 14}
+
+
+@pytest.mark.parametrize("options", [{}, {"latest": True}], ids=["live", "latest"])
+async def test_no_window_of_an_output_without_history_mixes_two_versions(
+    simulated_mesh: SimulatedMesh, options
+) -> None:
+    display = mf.route("office/results/display", int, **options)
+    seen = []
+
+    def version(price: int):
+        def declare(node: mf.Node) -> None:
+            node.on(display, name="display")(seen.append)
+            cents = node.pipe(HEAT).map(lambda count: count * price)
+            cents.tumbling_window("10m", aggregate=mf.sum_()).into(display, name="bills")
+
+        return app_of(declare)
+
+    truck = await Truck().start(simulated_mesh, version(2))
+    for minute, count in ((5, 10), (15, 100)):
+        await truck.send(minute, reefer=count)
+    await truck.deploy(version(3))
+    for minute, count in ((16, 1), (25, 0)):
+        await truck.send(minute, reefer=count)
+    await simulated_mesh.advance(5)
+
+    # After a restart, a handler of a `latest` route gets the present value again.
+    assert seen == [20, *[20] * bool(options), 303]
+
+
+async def test_an_edit_taints_the_open_windows_that_it_keeps(simulated_mesh: SimulatedMesh) -> None:
+    def version(price: int):
+        def declare(node: mf.Node) -> None:
+            cents = node.pipe(HEAT).take(100).map(lambda count: count * price)
+            cents.tumbling_window("10m", aggregate=mf.sum_()).into(SUMS, name="bills")
+
+        return app_of(declare)
+
+    truck = await Truck().start(simulated_mesh, version(2))
+    for minute, count in ((5, 10), (15, 100)):
+        await truck.send(minute, reefer=count)
+    await truck.deploy(version(3))
+    await simulated_mesh.advance(10)
+    for minute, count in ((16, 1), (25, 1), (35, 0)):
+        await truck.send(minute, reefer=count)
+    await simulated_mesh.advance(10)
+
+    assert await truck.rows(SUMS) == {9: 20, 19: (203, "partial"), 29: 3}

@@ -421,7 +421,7 @@ class OperatorsTask(Task):
             hooks.initial,
             inputs,
             wiring.outputs,
-            closed=[route for route in wiring.reported_outputs if reach_of(route).outcome == "closed"],
+            unrepaired=[r for r in wiring.outputs if not r.has_history or reach_of(r).outcome == "closed"],
             has_side_effects=actors.has_side_effects,
         )
         if self._operators.dropped:

@@ -278,7 +278,7 @@ async def repair(plan: RepairPlan, store: Store) -> RepairOutcome:
         failures=recomputed.failures,
         findings=recomputed.findings,
         events=inputs.events + len(stored.events),
-        lookback_ns=plan.results.since_ns - max(recomputed.needed_since_ns, 0),
+        lookback_ns=max(0, plan.results.since_ns - max(recomputed.needed_since_ns, 0)),
     )
     _note_rest(
         plan, outcome, recomputed, (own for own in recomputed.results if is_invalid(own) and not is_due(own))

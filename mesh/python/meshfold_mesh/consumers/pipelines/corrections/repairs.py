@@ -251,9 +251,8 @@ class Repairs:
             if address in rebuilt:
                 continue
             if reach.outcome != "recomputed":
-                if self._wiring and self._wiring.shapes[address].has_window and address in newest_ns:
-                    since_ns = max(0, self._final(address, ALL_KEYS).least_of(ALL_KEYS) + 1)
-                    self.invalidate_provisional(address, Range(ALL_KEYS, since_ns, newest_ns[address]))
+                if self._wiring and self._wiring.shapes[address].has_window:
+                    self._invalidate_kept(address, max(stored_ns, self.ahead_ns), newest_ns.get(address))
                 continue
             if reach.running:
                 self.past.state_ns = max(self.past.state_ns, stored_ns)
@@ -265,6 +264,16 @@ class Repairs:
                 results = results._replace(since_ns=since_ns)
                 edited = Invalid(address, results, cause_ns, _EDITED, now_ns, "open", since_ns, is_loss=True)
                 self.invalid.add(edited, now_ns)
+
+    def _invalidate_kept(self, address: str, input_ns: int, newest_ns: int | None) -> None:
+        """Taint the open windows that an edit can neither recompute nor rebuild."""
+        since_ns = max(0, self._final(address, ALL_KEYS).least_of(ALL_KEYS) + 1)
+        if newest_ns is not None:
+            self.invalidate_provisional(address, Range(ALL_KEYS, since_ns, newest_ns))
+        if (reach := self.reach_of(address)) is not None and since_ns <= input_ns:
+            now_ns = self._now_ns()
+            results = Range(ALL_KEYS, since_ns, reach.held_span(since_ns, input_ns)[1])
+            self.invalid.add(Invalid(address, results, input_ns, _EDITED, now_ns), now_ns, wait_ns=0)
 
     def invalidate_provisional(self, address: str, results: Range) -> None:
         """Have the provisional results of an earlier version withdrawn that this one does not finish."""

@@ -4,7 +4,7 @@ Invariants:
 - An operator receives only state that was saved under its name, with the same stages and the same sources.
 - Any other stateful operator is rebuilt. For actors, `actor_changes.py` defines that.
 - So is one behind an edited `key_by` function, but it keeps its state if no replay can rebuild that.
-  The same holds for any edited function before the window of a closed output, which no repair recomputes.
+  The same holds for any edited function before a window that no repair recomputes.
 - An actor that had no state to lose may be replaced or removed.
 - A removed actor that would not be rebuilt keeps its state for a month, so a rollback loses nothing.
 """
@@ -103,7 +103,7 @@ class SavedOperators:
 
     :param initial: the initial events of the actors' inputs
     :param inputs: the stored and the live ones
-    :param closed: the outputs whose final results never change
+    :param unrepaired: the outputs that are closed, or have no history
     :param has_side_effects: whether a replay would repeat those of an actor
     """
 
@@ -114,7 +114,7 @@ class SavedOperators:
         inputs: Sequence[Route[Any]],
         outputs: Sequence[Route[Any]],
         *,
-        closed: Sequence[Route[Any]],
+        unrepaired: Sequence[Route[Any]],
         has_side_effects: bool,
     ) -> None:
         self._graph = graph = context.graph
@@ -164,7 +164,7 @@ class SavedOperators:
         self._program = _OPERATORS.encode(self._known)
         is_optional = not self.dropped
         self._keys = key_digests(graph, dependencies, stateful)
-        for name, own in window_digests(graph, dependencies, closed).items():
+        for name, own in window_digests(graph, dependencies, unrepaired).items():
             self._keys[name] = digest((self._keys.get(name), own))
         edited = self._drop_edited(saved, inputs, has_side_effects=has_side_effects)
         rebuilt = set(self.dropped)
