@@ -160,6 +160,11 @@ def test_a_repair_keeps_the_order_of_states_with_equal_times(check) -> None:
     check("edits")
 
 
+@pytest.mark.seeds([1_250_087], new=0)
+def test_a_repair_finds_the_present_among_states_with_equal_times(check) -> None:
+    check()
+
+
 @pytest.mark.seeds([6], new=30)
 def test_deploys_in_a_mesh_agree_with_the_oracle_without_a_rewind(check) -> None:
     check("mesh", "edits")

@@ -141,11 +141,18 @@ class VersionComparison(Comparison):
             lacking[row] -= stays
             ahead[row[:3]] -= stays
         missing = list(self._owed(old, new, rows, cuts, +lacking))
-        doubtful = self._doubtful(output, old, new, max(cuts.values(), default=0))
+        newest_ns = max((own.time for own in self._due(map(row_of, earlier))), default=0)
+        doubtful = self._doubtful(output, old, new, newest_ns)
         kept = self._with_kept_state(old, new)
         if last.aggregate in METERS or last.is_outer:
             # The oracle knows no meter that continues over a cut, and no empty part of a window.
             kept += (Span(None, self._seconds(ns), self._seconds(ns) + last.span) for ns in cuts.values())
+
+        def spans_cut(event: mf.Event[Any]) -> bool:
+            """A session has no longest duration, so its start decides."""
+            start_ns = event.window_start if last.kind == "session" else None
+            return start_ns is not None and start_ns <= cuts.get((event.device, event.key), -1)
+
         found: list[tuple[str, Iterable[Row], list[Span]]] = [
             ("earlier results changed", self._changed(output.name), []),
             (
@@ -175,7 +182,7 @@ class VersionComparison(Comparison):
             (Flaw.MISSING, missing, [*kept, *doubtful, *self._allowed(output, Flaw.MISSING)]),
             (
                 Flaw.TAINTED,
-                self._due(row_of(own) for own in later if _PARTIAL in own.taints),
+                self._due(row_of(own) for own in later if _PARTIAL in own.taints and not spans_cut(own)),
                 [*doubtful, *self._allowed(output, Flaw.TAINTED)],
             ),
             (Flaw.PROVISIONAL, self._provisional(output.name), self._allowed(output, Flaw.PROVISIONAL)),

@@ -15,6 +15,7 @@ from meshfold_mesh.consumers.ranges import span_of
 __all__ = (
     "Change",
     "changes_between",
+    "first_number",
     "has_same_value",
     "is_partial",
     "updates_between",
@@ -62,6 +63,11 @@ def is_partial(event: Event[Any]) -> bool:
     return Taint.STATE_PARTIAL in event.taints
 
 
+def first_number(result: Event[Any]) -> int:
+    """Return the sequence number of the first version of a result, which orders those with equal times."""
+    return parse_event_id(first_id(result))[-1]
+
+
 def _place(event: Event[Any]) -> _Place:
     return event.full_key, event.time, event.window_start
 
@@ -91,11 +97,9 @@ def has_same_value(stored: Event[Any], result: Event[Any]) -> bool:
 
 
 def _pairs_in_order(stored: list[Event[Any]], results: list[Event[Any]]) -> _Pairs:
-    """Pair the events of one place so that their order stays. A replacement keeps that of its original."""
+    """Pair the events of one place so that their order stays."""
     left = deque(results)
-    if len(stored) > 1:
-        stored = sorted(stored, key=lambda event: parse_event_id(first_id(event))[-1])
-    for at, event in enumerate(stored):
+    for at, event in enumerate(sorted(stored, key=first_number) if len(stored) > 1 else stored):
         is_surplus = len(stored) - at > len(left) and not (left and has_same_value(event, left[0]))
         yield event, None if is_surplus else left.popleft()
     yield from ((None, result) for result in left)

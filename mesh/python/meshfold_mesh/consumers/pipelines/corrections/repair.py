@@ -15,6 +15,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.corrections.difference import (
     Change,
     changes_between,
+    first_number,
     is_partial,
     updates_between,
     with_earlier_versions,
@@ -391,7 +392,8 @@ async def _find_present(
     known = before.keys() & (after.keys() - states.keys() | later.keys())
     earlier = await last_stored(read, span, keys - known)
     withdrawn = {own.event.id for own in outcome.changes if own.kind == "withdrawal"}
-    staying = earlier | last_by_key(event for event in stored if event.id not in withdrawn)
+    remaining = sorted((event for event in stored if event.id not in withdrawn), key=first_number)
+    staying = earlier | last_by_key(remaining)
     for key in [key for key in states if key in keys and key not in later]:
         if (key not in after or after[key].time < open_ns) and (
             change := continuation(states[key], staying.get(key), open_ns)
@@ -399,7 +401,7 @@ async def _find_present(
             outcome.changes.append(change)
             after[key] = change.event
     changed = {id(own.event) for own in outcome.changes}
-    current = {(key_text(event), event.time): event for event in stored}
+    current = {(key_text(event), event.time): event for event in remaining}
     after = {
         key: event if id(event) in changed else current.get((key, event.time), event)
         for key, event in (earlier | after | later).items()
