@@ -256,9 +256,12 @@ def _in_gap_of_other(output: Output) -> list[Span]:
     plan = output.plan
     before = [stage for consumer in plan.consumers[: len(output.chain) - 1] for stage in consumer.stages]
     has_devices = plan.layout == "fleet" and all(stage.by != "device" for stage in before)
-    is_regrouped = any(stage.by == "device" for stage in output.stages) and bool(_late(output))
-    is_unnamed = ((before and not has_devices) or is_regrouped) and output.is_repaired
-    return [gap._replace(device=None) for gap in planned_gaps(output)] if is_unnamed else []
+    is_regrouped = any(stage.by for stage in output.stages) and bool(_late(output))
+    if not (((before and not has_devices) or is_regrouped) and output.is_repaired):
+        return []
+    # A stored gap begins where the reports of its writer end.
+    since_s = min((gap.since_s for gap in planned_gaps(output, has_state=False)), default=inf)
+    return [Span(None, min(gap.since_s, since_s), gap.until_s) for gap in planned_gaps(output)]
 
 
 def _stored_after_loss(output: Output) -> list[Span]:
@@ -309,7 +312,7 @@ def _gaps_of(*losses: str) -> Callable[[Output], list[Span]]:
 
 def _partly_counted(output: Output) -> list[Span]:
     if output.has("distinct"):
-        return planned_gaps(output)
+        return [*planned_gaps(output), *_in_gap_of_other(output)]
     if output.is_repaired:
         return []
     # A replay waits for a backlog that is in the store.
@@ -392,7 +395,7 @@ ALLOWANCES: Final = (
     Allowance(
         "limit",
         "a repair cannot tell which keys a writer has behind a route or `key_by`, so its gap taints all",
-        (Flaw.TAINTED,),
+        (Flaw.TAINTED, Flaw.GAP),
         _in_gap_of_other,
     ),
     Allowance(

@@ -165,6 +165,16 @@ def test_a_repair_finds_the_present_among_states_with_equal_times(check) -> None
     check()
 
 
+@pytest.mark.seeds([1_270_258], new=0)
+def test_a_late_event_is_repaired_after_the_state_of_its_key_has_expired(check) -> None:
+    check("shared")
+
+
+@pytest.mark.seeds([1_250_167], new=0)
+def test_a_left_join_stops_waiting_for_a_partition_that_reports_no_origins(check) -> None:
+    check()
+
+
 @pytest.mark.seeds([6], new=30)
 def test_deploys_in_a_mesh_agree_with_the_oracle_without_a_rewind(check) -> None:
     check("mesh", "edits")

@@ -276,11 +276,10 @@ impl Heads {
             let ended = self.ended.take(&item.key).map(|entry| entry.state);
             let ended = ended.or_else(|| self.fact(ENDED));
             if let Some(until) = ended.filter(|until| time <= *until) {
-                let last = until.saturating_sub(self.expire.unwrap_or(0));
-                let has_fired = self.expire.is_none();
+                // A state that was cleared has had items until then, even with `expire`.
                 let ended = Row {
-                    last,
-                    has_fired,
+                    last: until,
+                    has_fired: true,
                     ..before
                 };
                 return self.place_before(item, ended, out);
@@ -359,7 +358,10 @@ impl Heads {
 
     /// Record that a key has no state any more. An item up to a time would have found it.
     pub(super) fn forget(&mut self, key: &Key, until: i64) {
-        if let Some(entry) = self.rows.take(key) {
+        // The item that has made it expire begins the next state.
+        let row = self.rows.get(key).map(|it| it.state);
+        let has_next = row.is_some_and(|row| (row.first..row.last).contains(&until));
+        if !has_next && let Some(entry) = self.rows.take(key) {
             self.end_row(key, entry.state, until);
         }
     }

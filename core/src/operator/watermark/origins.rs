@@ -267,6 +267,8 @@ impl Watermarks {
         let has_changed = std::mem::replace(&mut known.epoch, epoch) != epoch;
         if let Some(time) = known.indexed.take() {
             self.slowest[port].remove(&(time, number));
+            // The keys of a join may have waited for it.
+            self.wake(number, NOTHING);
         }
         let all = id.writer().with_source(ANY_SOURCE);
         if epoch == 0 {
