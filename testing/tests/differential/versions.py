@@ -275,6 +275,12 @@ class VersionComparison(Comparison):
                 unfinished[own[:2]] = min(own.time, unfinished[own[:2]])
         unread_ns = self._outcome.deployed_ns + (1 + plan.lead_s) * SECOND
         for row in missing:
+            cut_ns = cuts.get(row[:2], -1)
+            if _is_regrouped(new) and row.time > cut_ns:
+                # Its window does not begin at the cut, so the earlier results may have all its input.
+                later = self._results(new, [own for own in rows if own.time > cut_ns])
+                if all(own[:3] != row[:3] for own in later):
+                    continue
             if is_dense or row.time >= min(unfinished[row[:2]], unread_ns):
                 yield row
 
