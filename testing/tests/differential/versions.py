@@ -27,12 +27,13 @@ _STATELESS: Final = (*_PLAIN, "key_by", "union")
 _PROCESSES: Final = ("buckets", "tours", "sorted_tours")
 #: The windows that have each row at most once.
 _DISJOINT: Final = ("tumbling", "calendar", "session")
+_PACED: Final = ("debounce", "throttle", "sample", "coalesce_latest")
 #: The stages whose results wait for the origins of their key.
-_HOLDING: Final = (*TIME_WINDOWS, "session", "debounce", "throttle", "sample", "coalesce_latest")
+_HOLDING: Final = (*TIME_WINDOWS, "session", *_PACED)
 #: The stages that have a result for each row, or for each window with rows.
 _DENSE: Final = (
     *("map", "wrong_map", "mark", "key_by", "union", "session", "scan", "sorted_scan", "expiring_scan"),
-    *("count_window", "debounce", "throttle", "sample", "coalesce_latest", *TIME_WINDOWS),
+    *("count_window", *_PACED, *TIME_WINDOWS),
 )
 _Key = tuple[str | None, str | None]
 
@@ -128,7 +129,9 @@ class VersionComparison(Comparison):
         may_precede = unwindowed or _is_regrouped(old) or _is_regrouped(new)
         older = Counter(own for own in whole.elements() if may_precede and own.time <= cuts.get(own[:2], -1))
         places = Counter(own[:3] for own in whole.elements())
-        places.subtract(row_of(own)[:3] for own in (*earlier, *untainted))
+        # After such an edit, the earlier results of a time may be those of keys that have none there now.
+        is_thinned = _is_regrouped(new) and _timing(old) != _timing(new) and _without(new, _PACED) != [*new]
+        places.subtract(row_of(own)[:3] for own in (*(() if is_thinned else earlier), *untainted))
         marked = {row_of(own)[:3] for own in later if _PARTIAL in own.taints}
         # An earlier result that is dated far ahead is no cut, but it stays, and has no second one.
         ahead = Counter(row_of(own)[:3] for own in earlier if own.time > cuts.get(row_of(own)[:2], -1))
