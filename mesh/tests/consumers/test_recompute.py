@@ -18,7 +18,7 @@ from meshfold_core.model.clocks import ManualClock
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.operators import expressions
 from meshfold_core.operators.savepoints import Savepoints
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.recompute import StoredInput, recompute
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.consumers.ranges import ALL_KEYS, FIRST_NS, LAST_NS, Keys, Range, key_text

@@ -38,6 +38,7 @@ from meshfold_mesh.consumers.pipelines.analysis.lookback import is_stateful, is_
 from meshfold_mesh.consumers.pipelines.analysis.output_progress import OutputProgress
 from meshfold_mesh.consumers.pipelines.analysis.output_shapes import OutputShape, output_shapes
 from meshfold_mesh.consumers.pipelines.analysis.program_digest import program_digest
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach
 from meshfold_mesh.consumers.pipelines.analysis.route_selection import RouteSelection
 from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
     RebuildNeeds,
@@ -47,7 +48,6 @@ from meshfold_mesh.consumers.pipelines.analysis.state_sources import (
     source_digests,
     window_widths,
 )
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.rebuild.saved_operators import SavedOperators
 from meshfold_mesh.consumers.pipelines.steps.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.steps.step_planner import EVENTS_MAX, GROWTH, STEP_S

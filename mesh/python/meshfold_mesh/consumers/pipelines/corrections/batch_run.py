@@ -21,8 +21,8 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route
 from meshfold_core.operators.operator import fold_at
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.key_writers import inherit_writers
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.consumers.ranges import FIRST_NS, Range, key_text
 from meshfold_native import (

@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach, Source, Step
 from meshfold_mesh.consumers.pipelines.corrections.heads import Heads
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach, Source, Step
 from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, Keys, Range
 from meshfold_native import observed_items
 

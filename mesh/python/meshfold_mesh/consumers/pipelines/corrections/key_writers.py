@@ -7,7 +7,7 @@ it has written.
 from typing import Any
 
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach, Source, Step
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach, Source, Step
 from meshfold_mesh.consumers.ranges import ALL_KEYS, Keys, Range
 from meshfold_native import Gap, inherit_key_writers, regrouped_keys
 

@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.batch_run import BatchRun, StoredInput
 from meshfold_mesh.consumers.pipelines.corrections.extent import SILENT_NS_MAX, Extent, Needs
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.running_states import RecomputedState, RunningStates
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.consumers.ranges import (

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.difference import (
     Change,
     changes_between,
@@ -31,7 +32,6 @@ from meshfold_mesh.consumers.pipelines.corrections.present import (
     last_stored,
     with_present,
 )
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.recompute import (
     Recomputed,
     StoredInput,

@@ -27,6 +27,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.versions import CORRECTIONS_LEVEL
 from meshfold_core.record_codec import VersionedCodec
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
     ERASED,
     RANGES_MAX,
@@ -38,7 +39,6 @@ from meshfold_mesh.consumers.pipelines.corrections.invalid_ranges import (
 from meshfold_mesh.consumers.pipelines.corrections.key_writers import affected_by_missing, tracking
 from meshfold_mesh.consumers.pipelines.corrections.past import Past
 from meshfold_mesh.consumers.pipelines.corrections.pending_changes import PendingChanges
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, RepairPlan, late_gap
 from meshfold_mesh.consumers.pipelines.corrections.running_states import Restoration, RunningStates
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring

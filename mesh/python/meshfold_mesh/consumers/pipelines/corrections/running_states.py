@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from meshfold_core.graph import Graph
 from meshfold_core.operators.operator import fold_at
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach, Step
 from meshfold_mesh.consumers.pipelines.corrections.batch_run import BatchRun
 from meshfold_mesh.consumers.pipelines.corrections.heads import Head, Heads
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach, Step
 from meshfold_mesh.consumers.ranges import FIRST_NS, LAST_NS, FinalTimes, Keys, Range
 from meshfold_native import begin_tail, copy_keys, end_tail, feed_tail, taint_running
 

@@ -13,8 +13,8 @@ from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.pipelines.analysis.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.difference import Change, has_same_value, is_partial
-from meshfold_mesh.consumers.pipelines.corrections.reach import Reach
 from meshfold_mesh.consumers.pipelines.corrections.repair import RepairOutcome, RepairPlan, repair
 from meshfold_mesh.consumers.pipelines.corrections.repairs import EVENTS_PER_REPAIR
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorsTask
